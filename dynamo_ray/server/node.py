@@ -485,6 +485,14 @@ class NodeServer(Member):
         if view is not None:
             self.node.on_peer_view(node, view)
 
+    def _on_up(self, node: bytes) -> None:
+        super()._on_up(node)
+        self.on_suspicion(frozenset())
+
+    def on_suspicion(self, new: frozenset[bytes]) -> None:
+        if self.node.exact is not None:
+            self.node.exact.on_reconnected(self._unreachable())
+
     def _unreachable(self) -> frozenset[bytes]:
         down = {node for node, peer in self.peers.items() if not peer.connected}
         return self.detector.suspected | down

@@ -10,6 +10,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
 from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.settings import Settings, Times
 from tests.client.exact_owner import install, without_quorum_reads
 from tests.server.loopback import Loopback, run, until
 
@@ -95,5 +96,23 @@ def test_exact_get_in_older_cluster_raises_bad_request(
             monkeypatch.setattr("dynamo_ray.server.coordinator.from_fields", older)
             with pytest.raises(dynamo_ray.BadRequestError, match="has no exact keys"):
                 await client.exact.get("n")
+
+    run(story())
+
+
+def test_exact_write_succeeds_as_soon_as_the_owners_are_connected(tmp_path: Path) -> None:
+    async def story() -> None:
+        settings = Settings(times=Times(tick_s=0.5))
+        async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
+            client = await cluster.connect()
+            first, second, third = cluster.owners_of(b"key")
+            await cluster.kill_node(second)
+            await cluster.kill_node(third)
+            await asyncio.sleep(1)
+            await cluster.start_node(second, False)
+            await cluster.settled()
+            traces = []
+            await client.with_options(trace=traces.append).exact.put("key", b"value")
+            assert [step.node for step in traces[0].attempts[0].steps] == [first]
 
     run(story())

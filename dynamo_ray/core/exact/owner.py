@@ -161,6 +161,9 @@ class ExactOwner:
                 out += self._proposer.forget(place)
         return self._route_local(out)
 
+    def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
+        self._proposer.on_reconnected(unreachable)
+
     def on_wake(self, now_ms: int) -> list[Out]:
         return self._route_local(self._proposer.on_wake(now_ms))
 

@@ -201,6 +201,10 @@ class Proposer:
                 del self._queues[place]
         return out + self.on_wake(now_ms)
 
+    def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
+        """Use owners again as soon as they are back, rather than from the next tick."""
+        self._unreachable &= unreachable
+
     def on_wake(self, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []
