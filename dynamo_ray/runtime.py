@@ -12,9 +12,11 @@ import socket
 import threading
 import time
 from collections.abc import Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from random import Random
 from typing import Any, NoReturn, TypeVar
+
+from dynamo_ray.worker_thread import WorkerThread
 
 T = TypeVar("T")
 
@@ -26,7 +28,7 @@ process_id = os.getpid
 Lock = threading.Lock
 Event = threading.Event
 Answer = Future
-Executor = ThreadPoolExecutor
+Executor = WorkerThread
 
 _random = Random()
 

@@ -42,8 +42,9 @@ LAYERS["core.node"] = {"core.repair"} | LAYERS["core.repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.reading"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
-LAYERS["runtime"] = set()
-BASE = {*LAYERS, "errors"} - {"runtime"}
+LAYERS["worker_thread"] = set()
+LAYERS["runtime"] = {"worker_thread"}
+BASE = {*LAYERS, "errors"} - {"runtime", "worker_thread"}
 LAYERS |= {
     "errors": BASE - {"errors"},
     "lazily": set(),

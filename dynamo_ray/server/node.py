@@ -122,6 +122,7 @@ class NodeServer(Member):
         )
         self._appends = self._log.waiting
         self._syncing: asyncio.Task[None] | None = None
+        self._sync_thread = runtime.Executor("fsync")
         self._sync_due = False
         self._close_task: asyncio.Task[None] | None = None
         self._last_sync = 0.0
@@ -367,7 +368,7 @@ class NodeServer(Member):
         try:
             while self._sync_due:
                 position = self.storage.appended
-                await asyncio.to_thread(self.storage.sync)
+                await self._sync_thread.run(self.storage.sync)
                 self._last_sync = asyncio.get_running_loop().time()
                 self._sync_due = False  # a request for a later position sets it again
                 self.perform(self.node.on_synced(position))

@@ -59,7 +59,7 @@ class Writer(Generic[Record]):
         self._is_scheduled = False
         self._dequeued = 0
         self._jobs: deque[_Job] = deque()
-        self._thread = runtime.Executor(1, "log")
+        self._thread = runtime.Executor("log")
         self._is_closed = False
         self._close_task: asyncio.Future[Any] | None = None
 
@@ -128,7 +128,7 @@ class Writer(Generic[Record]):
         """Simulate a kill: let the current write finish, drop the queue, and run no callbacks."""
         self.is_busy = self._is_closed = True
         self._clear_queue()
-        self._thread.shutdown(cancel_futures=True)
+        self._thread.stop(wait=True)
 
     def _finish(self, last: Callable[[], None]) -> None:
         try:
@@ -149,8 +149,7 @@ class Writer(Generic[Record]):
 
     def _in_thread(self, act: Callable[[], Any], on_end: Callable[[Any], None]) -> None:
         self.is_busy = True
-        working = asyncio.get_running_loop().run_in_executor(self._thread, act)
-        working.add_done_callback(on_end)
+        self._thread.run(act).add_done_callback(on_end)
 
     def _on_end(self, records: list[Record], size: int, working: asyncio.Future[Any]) -> None:
         if not self._is_closed:
@@ -173,7 +172,7 @@ class Writer(Generic[Record]):
             done.set_result((prepared, working.result()))
         if self._is_closed:
             self._clear_queue()
-            self._thread.shutdown(wait=False)
+            self._thread.stop(wait=False)
         # Let the awaiting task resume first, because the next `prepare` may depend on its changes.
         asyncio.get_running_loop().call_soon(self.process)
 

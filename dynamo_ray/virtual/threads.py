@@ -174,10 +174,11 @@ class Executor:
         self.queue: deque[Thread] = deque()
         self._threads = threads
 
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        if cancel_futures:
-            for thread in [*self.queue][1:]:
-                thread.future.cancel()
+    def run(self, act: Callable[[], Any]) -> Any:
+        loop: Any = asyncio.get_running_loop()
+        return loop.run_in_executor(self, act)
+
+    def stop(self, wait: bool) -> None:
         if wait:
             self._threads.wait(lambda: not self.queue, [])
 

@@ -1,0 +1,63 @@
+"""A thread that runs an event loop's blocking calls, one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any
+
+Job = tuple[Callable[[], Any], asyncio.Future[Any]]
+
+
+class WorkerThread:
+    """Runs calls in order, and ends when it is stopped or no longer referenced.
+
+    Every fsync of a vote or a put passes through here. `run_in_executor` would add a second future
+    with its locks, and one more iteration of the event loop.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._thread = threading.Thread(target=_work, args=(self._jobs,), name=name, daemon=True)
+        self._end = weakref.finalize(self, self._jobs.put, None)
+
+    def run(self, act: Callable[[], Any]) -> asyncio.Future[Any]:
+        if self._thread.ident is None:
+            self._thread.start()
+        future = asyncio.get_running_loop().create_future()
+        self._jobs.put((act, future))
+        return future
+
+    def stop(self, wait: bool) -> None:
+        """End the thread after the calls so far. With `wait`, block until it has ended."""
+        self._end()
+        if wait and self._thread.is_alive():
+            self._thread.join()
+
+
+def _work(jobs: SimpleQueue[Job | None]) -> None:
+    while _run(jobs.get()):
+        pass
+
+
+def _run(job: Job | None) -> bool:
+    # A function of its own, so that the waiting thread keeps no reference to the last call.
+    if job is None:
+        return False
+    act, future = job
+    try:
+        outcome = future.set_result, act()
+    except BaseException as error:
+        outcome = future.set_exception, error
+    with suppress(RuntimeError):  # the loop is closed
+        future.get_loop().call_soon_threadsafe(_settle, future, *outcome)
+    return True
+
+
+def _settle(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: Any) -> None:
+    if not future.cancelled():
+        settle(outcome)
