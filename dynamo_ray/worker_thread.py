@@ -21,22 +21,27 @@ class WorkerThread:
     """
 
     def __init__(self, name: str) -> None:
-        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self._thread = threading.Thread(target=_work, args=(self._jobs,), name=name, daemon=True)
-        self._end = weakref.finalize(self, self._jobs.put, None)
+        self._name = name
+        self._thread: threading.Thread | None = None
 
     def run(self, act: Callable[[], Any]) -> asyncio.Future[Any]:
-        if self._thread.ident is None:
-            self._thread.start()
+        """Return a future for the result of `act`. Starts a thread if none is running."""
+        if self._thread is None:
+            self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+            thread = threading.Thread(target=_work, args=[self._jobs], name=self._name, daemon=True)
+            thread.start()
+            self._thread, self._end = thread, weakref.finalize(self, self._jobs.put, None)
         future = asyncio.get_running_loop().create_future()
         self._jobs.put((act, future))
         return future
 
     def stop(self, wait: bool) -> None:
         """End the thread after the calls so far. With `wait`, block until it has ended."""
-        self._end()
-        if wait and self._thread.is_alive():
-            self._thread.join()
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._end()
+            if wait:
+                thread.join()
 
 
 def _work(jobs: SimpleQueue[Job | None]) -> None:

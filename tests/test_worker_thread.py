@@ -20,6 +20,8 @@ def test_calls_run_in_order_and_report_results_and_errors() -> None:
         with pytest.raises(ZeroDivisionError):
             await failed
         worker.stop(wait=True)
+        assert await worker.run(lambda: 3) == 3
+        worker.stop(wait=True)
 
     asyncio.run(asyncio.wait_for(scenario(), 20))
 

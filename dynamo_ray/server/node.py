@@ -558,6 +558,7 @@ class NodeServer(Member):
         await self.housekeeping.close()
         with contextlib.suppress(StorageError):
             await self._log.close(partial(self.storage.close, self.node.has_unlogged))
+        self._sync_thread.stop(wait=False)
 
     async def _finish(self) -> None:
         self.perform(self.node.on_stop())
@@ -567,6 +568,7 @@ class NodeServer(Member):
 
     def abandon(self) -> None:
         self._log.abandon()
+        self._sync_thread.stop(wait=False)
         self.storage.abandon()
 
 
