@@ -237,6 +237,8 @@ static PyMemberDef front_members[] = {
      "The number of requests that still await a node's reply."},
     {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY,
      "The number of requests whose client has no answer yet."},
+    {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Front, min_timeout_to_wait_s), 0,
+     "The shortest time-out with which a quorum read waits for more than a majority of replies."},
     {"exact_quorum", T_UINT, offsetof(Front, exact_quorum), 0,
      "The quorum for gets of exact keys, or 0 if they need the slow path."},
     {NULL, 0, 0, 0, NULL},

@@ -122,6 +122,7 @@ typedef struct {
     Limits limits;
     uint32_t default_r, default_w; /* default quorum sizes */
     uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
+    double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
     double linger_s, now;
     uint64_t wall_ms;
     List open, handover;
@@ -241,7 +242,7 @@ void record_latencies(Front *front, double now);
 
 /* Process an owner's FetchedExact, and set `has_quorum` once a majority agrees on every key.
  * Returns 1, 0 if the slow path is needed, or -1 on error. */
-int on_fetched_exact(Group *group, uint32_t owner, Slice payload);
+int on_fetched_exact(const Front *front, Group *group, uint32_t owner, Slice payload);
 
 /* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
 bool encode_exact_answer(Buffer *out, const Pending *req);

@@ -56,13 +56,14 @@ static uint32_t most_common(Columns *replies, uint32_t count, Row *row) {
     return best;
 }
 
-/* Compare the replies so far. Returns false if some key needs a proposer. */
-static bool compare(Group *group, Columns *replies, uint32_t count) {
+/* Compare the replies so far, after which `due` more may count.
+ * Returns false if some key needs a proposer. */
+static bool compare(Group *group, Columns *replies, uint32_t count, uint32_t due) {
     bool is_agreed = true;
     for (size_t i = 0; i < group->count; i++) {
         Row *row = &group->req->rows[group->rows[i]];
         uint32_t equal = most_common(replies, count, row), quorum = group->req->quorum;
-        if (equal + group->sent - count < quorum) return false;
+        if (equal + due < quorum) return false;
         uint64_t ttl_ms = equal < quorum ? 0 : decode_reading(row->value).ttl_ms;
         if (ttl_ms && row->age_ms >= ttl_ms) return false;
         is_agreed = is_agreed && equal >= quorum;
@@ -71,7 +72,7 @@ static bool compare(Group *group, Columns *replies, uint32_t count) {
     return true;
 }
 
-int on_fetched_exact(Group *group, uint32_t owner, Slice payload) {
+int on_fetched_exact(const Front *front, Group *group, uint32_t owner, Slice payload) {
     Columns replies[MAX_COPIES];
     uint32_t count = 0;
     PyObject *copy = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
@@ -82,7 +83,10 @@ int on_fetched_exact(Group *group, uint32_t owner, Slice payload) {
         PyObject *reply = group->messages[i].reply;
         if (reply != NULL && !open_columns(reply, group->count, &replies[count++])) return 0;
     }
-    return count < group->req->quorum || compare(group, replies, count);
+    const Pending *req = group->req;
+    bool may_wait = req->deadline - req->start_time >= front->min_timeout_to_wait_s;
+    uint32_t due = may_wait ? group->sent - count : 0;
+    return count < req->quorum || compare(group, replies, count, due);
 }
 
 static uint64_t left_ms(const Row *row) {

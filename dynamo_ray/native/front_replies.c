@@ -66,7 +66,8 @@ static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *
     if (req->kind == CLIENT_GET)
         rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
     else if (req->kind == CLIENT_EXACT)
-        rc = on_fetched_exact(group, call.owner, (Slice){payload, (size_t)(reader->end - payload)});
+        rc = on_fetched_exact(front, group, call.owner,
+                              (Slice){payload, (size_t)(reader->end - payload)});
     else if (call.owner == 0)
         rc = fields == 5 && kind == MINTED ? on_minted(front, group, reader, payload) : 0;
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;

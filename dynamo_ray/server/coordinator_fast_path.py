@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from dynamo_ray import runtime
+from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.coordination.takeover import (
     Allowance,
@@ -271,6 +272,7 @@ class CoordinatorFastPath:
         )
         has_exact = server.exact_requests.has_quorum_reads
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
+        compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         self._has_routes = True
 
     def _connect(self, index: int) -> None:

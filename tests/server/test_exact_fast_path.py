@@ -178,9 +178,9 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
         if faults and rng.random() < 0.1:  # a delete among the gets, perhaps without an id
             get = replace(get, kinds=[2, *zeros[1:]], ids=[bytes(16 * (number % 2)), *get.ids[1:]])
         if rng.random() < 0.3:
-            cluster.ask(number, get)
+            cluster.ask(number, get, rng.choice((0.4, 1.0)))
         else:
-            cluster.ask_by_wire([(number, get)], rng.choice((0, 0, 5, 20)))
+            cluster.ask_by_wire([(number, get)], rng.choice((0, 0, 5, 20)), rng.choice((0.4, 1.0)))
         while cluster.waiting and rng.random() < 0.9:
             how = rng.choice(("refused", "nonsense", "lost")) if rng.random() < faults else ""
             cluster.pass_on([rng.randrange(len(cluster.waiting))], how)
@@ -252,6 +252,10 @@ def test_owner_that_missed_a_write_is_outvoted_on_the_fast_path(tmp_path: Path, 
             await cluster.settled()
             assert [(await client.exact.get("key")).value for _ in range(20)] == [b"new"] * 20
             assert server._fast_path.stats()[2][0] >= 18  # a tick may hand one over
+            last = [one for one in cluster.owners_of(b"key") if one != name][-1]
+            cluster.hang(last)  # a get that has no time to wait for it goes to a proposer at once
+            assert (await client.exact.get("key", timeout_s=0.05)).value == b"new"
+            cluster.wake(last)
 
     run(story())
 

@@ -25,6 +25,9 @@ PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
 # An owner gets a little less time than the caller, so that its last answer arrives in time.
 MARGIN_S = 0.2
+# If the first replies to a quorum read disagree, it waits for the others until the next tick. That
+# needs a time-out of this many ticks, so that a proposer still has time afterwards.
+MIN_TICKS_TO_WAIT = 5
 # Temporary refusals: the owner may accept the request a moment later.
 TEMPORARY = frozenset({Code.OTHER_EPOCH, Code.NOT_READY, Code.OVERLOADED, Code.EXPIRED})
 NOT_DONE = "no owner of the key could complete the operation before the time-out"
@@ -144,7 +147,8 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             self._send_to_next(OwnerRequest(group, group.rows))
 
     def _begin_read(self, group: RowGroup, owners: Sequence[bytes]) -> None:
-        group.read = QuorumRead(group.rows, self._quorum, len(owners))
+        may_wait = group.deadline - self._now >= MIN_TICKS_TO_WAIT * self._times.tick_s
+        group.read = QuorumRead(group.rows, self._quorum, len(owners) if may_wait else self._quorum)
         message = group.results.fetch(group.rows)
         for owner in owners:
             call = self._new_call(group, ReadCall(owner, group.read), "fetch", message)

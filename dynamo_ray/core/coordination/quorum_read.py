@@ -15,14 +15,14 @@ class QuorumRead:
     Any failure ends the attempt too. The keys that are not in `agreed` then need a proposer.
     """
 
-    __slots__ = ("_asked", "_quorum", "agreed", "is_over", "replies", "rows")
+    __slots__ = ("_max_replies", "_quorum", "agreed", "is_over", "replies", "rows")
 
-    def __init__(self, rows: Sequence[int], quorum: int, asked: int) -> None:
+    def __init__(self, rows: Sequence[int], quorum: int, max_replies: int) -> None:
         self.rows = rows
         self.replies: list[FetchedExact] = []
         self.agreed: dict[int, AgreedValue] = {}
         self.is_over = False
-        self._quorum, self._asked = quorum, asked
+        self._quorum, self._max_replies = quorum, max_replies
 
     @property
     def has_majority(self) -> bool:
@@ -45,7 +45,7 @@ class QuorumRead:
             reading, ages_ms = most_common(readings, all_ages_ms)
             if len(ages_ms) < self._quorum:
                 # An owner that missed a write is outvoted by the replies that are still due.
-                is_hopeless |= len(ages_ms) + self._asked - len(readings) < self._quorum
+                is_hopeless |= len(ages_ms) + self._max_replies - len(readings) < self._quorum
             elif (value := agreed_value(reading, max(ages_ms))) is not None:
                 self.agreed[row] = value
             else:

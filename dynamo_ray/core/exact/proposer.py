@@ -319,6 +319,8 @@ class Proposer:
         if not current.waiting or (after == held and is_settled):
             self._end(current, out)
         elif current.step is PaxosPhase.READING:
+            # A stale owner has often restarted, and then refuses all but much higher ballots.
+            self._number = max(self._number, *[ballot_counter(vote.promised) for vote in votes])
             self._prepare(current, current.lines)
         else:
             current.content = after
