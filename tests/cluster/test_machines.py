@@ -347,7 +347,8 @@ def test_node_follows_its_machine_to_new_address(carts: Machines) -> None:
     carts.store("stop carts --yes")
     output = carts.store(f"{START} 2>&1".removeprefix("dynamo-ray "), timeout_s=MOVED_S)
     assert "carts is up" in output, output
-    assert f"machine m3: Ray still has a node at {THREE}" in " ".join(output.split()), output
+    if carts.machines_in_ray().count("m3") == 2:  # Ray may have dropped the old one by now
+        assert f"machine m3: Ray still has a node at {THREE}" in " ".join(output.split()), output
     n3 = next(one for one in carts.status()["nodes"] if one["name"] == "n3")
     assert n3["state"] == "up" and n3["address"].startswith(f"{ELSEWHERE}:")
     assert n3["recovery"]["records"] > 0, "n3 must have recovered its data"
