@@ -80,8 +80,8 @@ def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> No
             assert 'member="n1",role="node"} 0' in await _get(served, "/metrics")
             async with cluster:
                 await until(lambda: set(_up(served).values()) == {"up"}, 20)
-            states = [run.state for run in served.watch.history.runs["n2"]]
-            assert "down" in states and states[-1] == "up"
+                states = [run.state for run in served.watch.history.runs["n2"]]
+                assert "down" in states and states[-1] == "up"
 
     run(story(), 100)
 
