@@ -211,7 +211,7 @@ class TestGuests:
 
 @pytest.mark.usefixtures("python_cipher")
 class TestPythonCipher:
-    """It releases the GIL, so the event loop could reclaim a connection in the middle of a call."""
+    """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
     def test_connection_is_not_lent_to_callers(self, folder):
         setup = direct.Setup(1000, str(folder))
