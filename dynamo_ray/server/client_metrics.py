@@ -13,7 +13,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import READS, ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
@@ -34,6 +34,7 @@ _OUTCOMES: dict[int, str] = {
 }
 _EXACT_OUTCOMES: dict[int, str] = {End.DONE: OK, End.REFUSED: CONFLICT, End.NO_NUMBER: INVALID}
 _EXACT: dict[int, str] = {kind: f"exact_{kind.name.lower()}" for kind in Kind}
+_EXACT |= {Kind.SET: "exact_put", Kind.EXPIRE: "exact_put", Kind.INSPECT: "exact_get"}
 # Export these counters as 0 from the start: Prometheus misses the first increment of a new series.
 _BASE_OPS = ("get", "put", "delete")
 _BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
@@ -103,7 +104,7 @@ class ClientMetrics:
 def op_label(message: Any) -> str:
     """Return the `op` label, such as "get" or "put", for this request in the latency metrics."""
     if isinstance(message, ClientExact):
-        return _EXACT[Kind.PUT if any(message.kinds) else Kind.GET]
+        return _EXACT[Kind.GET if READS.issuperset(message.kinds) else Kind.PUT]
     if isinstance(message, ClientRange):
         return KEYS
     return "get" if isinstance(message, ClientGet) else "put"

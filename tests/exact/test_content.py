@@ -27,7 +27,7 @@ from dynamo_ray.core.exact.content import (
     lifetime_of,
     pruned,
 )
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import IF_INTEGER, IF_PRESENT, End, Kind, if_absent_since
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 U64 = st.integers(0, (1 << 64) - 1)
@@ -236,3 +236,54 @@ def test_put_restarts_the_lifetime_and_add_to_a_value_does_not() -> None:
     assert (over.value, over.ttl_ms, over.version) == (None, 0, renewed.version + 1)
     counted, _ = apply(over, add(4, b"1", ttl_ms=900))
     assert (counted.ttl_ms, counted.since) == (900, id_of(4))
+
+
+def run(content: Content, kind: Kind, ms: int, *fields: object) -> tuple[Content, Result]:
+    return apply(content, ExactOperation(kind, *fields, id=id_of(ms)))
+
+
+def test_punctual_lifetime_has_no_margin_and_a_lease_has_one() -> None:
+    punctual, _ = run(Content(), Kind.SET, 1, b"1", None, 1000)
+    leased, _ = run(punctual, Kind.PUT, 2, b"1", None, 1000)
+    assert [punctual.is_expired(age) for age in (1000, 1001)] == [False, True]
+    assert [leased.is_expired(age) for age in (1020, 1021)] == [False, True]
+    assert decode_content(punctual.to_bytes()) == punctual
+
+
+@pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
+def test_write_that_keeps_a_lifetime_keeps_its_kind(kind: Kind) -> None:
+    before, _ = run(Content(), kind, 1, b"1", None, 1000)
+    for later in (Kind.ADD, Kind.SET, Kind.PUT):
+        after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))
+        assert after[2:4] == before[2:4] and after.is_punctual == (kind == Kind.SET)
+
+
+def test_expire_changes_only_the_lifetime_and_the_version() -> None:
+    after, result = run(HELD, Kind.EXPIRE, 5, None, IF_PRESENT, 700)
+    assert (after.value, after.ttl_ms, after.since) == (b"old", 700, id_of(5))
+    assert after.is_punctual and result == Result(End.DONE, HELD.version + 1)
+    assert run(Content(), Kind.EXPIRE, 5, None, IF_PRESENT, 700) == (Content(), Result(End.REFUSED))
+
+
+@pytest.mark.parametrize(
+    "held, end",
+    [(None, End.DONE), (b"0", End.DONE), (b"-10", End.DONE), (b"", End.NO_NUMBER)]
+    + [(text, End.REFUSED) for text in (b"007", b"-0", b"-01")],
+)
+def test_add_with_the_integer_condition_refuses_leading_zeros(held: bytes, end: End) -> None:
+    assert run(Content(held, 1), Kind.ADD, 5, b"1", IF_INTEGER)[1].end == end
+
+
+def test_absent_since_fails_if_the_key_had_a_value_meanwhile() -> None:
+    def version_of(content: Content) -> int:
+        return decode_content(run(content, Kind.INSPECT, 0)[1].value).version
+
+    def is_met(content: Content, version: int) -> bool:
+        return run(content, Kind.SET, 9, b"x", if_absent_since(version))[1].end == End.DONE
+
+    never_written, deleted = Content(version=7), run(HELD, Kind.DELETE, 2)[0]
+    assert version_of(never_written) == 0 and is_met(Content(version=8), 0)
+    assert is_met(deleted, version_of(deleted))
+    assert not is_met(deleted, 0) and not is_met(HELD, version_of(HELD))
+    again = run(run(deleted, Kind.PUT, 3, b"new")[0], Kind.DELETE, 4)[0]
+    assert not is_met(again, version_of(deleted))

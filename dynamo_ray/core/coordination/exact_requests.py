@@ -18,7 +18,7 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import TOO_OLD
-from dynamo_ray.core.messages.exact import End, ExactDone
+from dynamo_ray.core.messages.exact import End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
 
 PAUSE_S = 0.01
@@ -137,11 +137,9 @@ class ExactRequests(BaseCoordinator[RowGroup]):
 
     def _start(self, group: RowGroup) -> None:
         healthy = [owner for owner in group.owners if owner not in self.routing.suspected]
-        if (
-            self.has_quorum_reads
-            and group.reads == len(group.rows)
-            and len(healthy) >= self._quorum
-        ):
+        kinds = group.results.message.kinds
+        has_only_gets = all(kinds[row] == Kind.GET for row in group.rows)
+        if self.has_quorum_reads and has_only_gets and len(healthy) >= self._quorum:
             self._begin_read(group, healthy)
         else:
             self._send_to_next(OwnerRequest(group, group.rows))

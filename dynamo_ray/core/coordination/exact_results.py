@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, FetchExact, Kind, Operate
+from dynamo_ray.core.messages.exact import READS, ClientExact, End, ExactDone, FetchExact, Operate
 from dynamo_ray.core.messages.readings import AgreedValue
 from dynamo_ray.core.settings import Limits
 
@@ -45,7 +45,7 @@ class ExactResults(RowResults):
         self._versions[row], self._values[row], self._left_ms[row] = agreed
 
     def is_read(self, row: int) -> bool:
-        return self.message.kinds[row] == Kind.GET
+        return self.message.kinds[row] in READS
 
     def maybe_applied(self, row: int) -> bool:
         return self.copies[row] > 0 and not self.is_read(row)

@@ -25,7 +25,7 @@ from dynamo_ray.core.exact.ballots import (
     line_of,
     make_ballot,
 )
-from dynamo_ray.core.exact.content import decode_content, lifetime_of
+from dynamo_ray.core.exact.content import TIME, decode_content, is_punctual, lifetime_of
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
     PartitionMeta,
@@ -66,6 +66,8 @@ class Acceptor:
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.first_seen: dict[KeyRef, tuple[bytes, int]] = {}
         """For each value with a lifetime: the id of the write that set it, and when it was seen."""
+        self.wall_offset_ms: int | None = None
+        """The wall time minus the monotonic time, or None before the first tick."""
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
     def on_placement(self, placement: Placement) -> list[PersistVotes]:
@@ -239,10 +241,13 @@ class Acceptor:
         register = decode_register(encoded)
         return register if register.promised >= least else Register(least, *register[1:])
 
-    def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
+    def age_ms(
+        self, partition: int, key: bytes, content: bytes, now_ms: int, is_new: bool = False
+    ) -> int:
         """Return the ms since this node first saw the write that set a value's lifetime (TTL).
 
-        `content` is the key's encoded content. Returns 0 if the value has no lifetime.
+        `content` is the key's encoded content, and `is_new` says that it is being accepted now.
+        Returns 0 if the value has no lifetime.
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
@@ -251,7 +256,14 @@ class Acceptor:
             return 0
         first = self.first_seen.get((partition, key))
         if first is None or first[0] != since:
-            self.first_seen[partition, key] = first = since, now_ms
+            seen_ms = now_ms
+            if is_punctual(content) and not is_new:
+                # After a restart or a move, only the wall time tells how much has passed. A lease
+                # is timed from zero instead, because a wrong system clock must not shorten it.
+                if self.wall_offset_ms is None:
+                    return 0
+                seen_ms = min(now_ms, TIME.unpack_from(since)[0] - self.wall_offset_ms)
+            self.first_seen[partition, key] = first = since, seen_ms
         return now_ms - first[1]
 
     def _vote(
@@ -276,7 +288,7 @@ class Acceptor:
                 rows.append((*place, encode_register(following or ballot, accepted, held)))
             else:
                 self._promise(place, memory, ballot, encode_register(ballot, accepted, held), rows)
-        age_ms = self.age_ms(*place, held, now_ms)
+        age_ms = self.age_ms(*place, held, now_ms, content is not None)
         shown = None if accepted == sender_accepted or content is not None else held
         floor = memory.floor.to_bytes() if accepted == NO_BALLOT else b""
         return KeyVote(True, b"", promised, accepted, shown, age_ms, floor)

@@ -11,7 +11,7 @@ import struct
 from bisect import bisect_left
 from typing import NamedTuple
 
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import IF_INTEGER, IF_PRESENT, End, Kind, if_absent_since
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 ID_BYTES = 16
@@ -23,9 +23,11 @@ VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a r
 NO_SUM = -(1 << 63)
 MIN_SUM, MAX_SUM = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
-# HEAD: has a value, version, lifetime in ms, id of the write that set the lifetime, greatest id no
-# longer stored, number of entries.
+# HEAD: flags, version, lifetime in ms, id of the write that set the lifetime, greatest id no longer
+# stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
+# The flags are 0 without a value. Earlier releases test only that, and so ignore PUNCTUAL.
+HAS_VALUE, PUNCTUAL = 1, 2
 # ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
 # of an add.
 ENTRY = struct.Struct(">16sIBQq")
@@ -33,6 +35,8 @@ ENTRY_TIMES = struct.Struct(">Q5s3xI17x")  # of an ENTRY: the id's time and clie
 CLIENT = slice(8, 13)
 BEFORE_MS_MAX = (1 << 32) - 1
 NO_ID = bytes(ID_BYTES)
+# The greatest ratio between the rates of two system clocks, each of which may drift by 1 %.
+MAX_DRIFT = 1.01 / 0.99
 
 
 class ExactOperation(NamedTuple):
@@ -65,6 +69,8 @@ class Content(NamedTuple):
     """The id of the operation that set the lifetime. Unlike a version, it is always unique."""
     forgotten: bytes = NO_ID
     done: bytes = b""
+    is_punctual: bool = False
+    """True if the value expires on time. Otherwise its lifetime is a lease, which may end late."""
 
     @property
     def shown(self) -> int:
@@ -75,12 +81,21 @@ class Content(NamedTuple):
         starts = range(0, len(self.done), ENTRY.size)
         return max((self.done[at : at + ID_BYTES] for at in starts), default=NO_ID)
 
+    @property
+    def has_history(self) -> bool:
+        """False if the version comes from the floor, because the key has no register."""
+        return self.value is not None or bool(self.done)
+
+    def is_expired(self, age_ms: int) -> bool:
+        return self.value is not None and is_over(self.ttl_ms, self.is_punctual, age_ms)
+
     def with_ids(self, forgotten: bytes, done: bytes) -> Content:
-        return Content(self.value, self.version, self.ttl_ms, self.since, forgotten, done)
+        return Content(*self[:4], forgotten, done, self.is_punctual)
 
     def to_bytes(self) -> bytes:
-        has_value, count = self.value is not None, len(self.done) // ENTRY.size
-        head = HEAD.pack(has_value, self.version, self.ttl_ms, self.since, self.forgotten, count)
+        flags = 0 if self.value is None else HAS_VALUE | PUNCTUAL * self.is_punctual
+        count = len(self.done) // ENTRY.size
+        head = HEAD.pack(flags, self.version, self.ttl_ms, self.since, self.forgotten, count)
         return b"".join((head, self.done, self.value or b""))
 
 
@@ -88,10 +103,10 @@ def decode_content(data: bytes) -> Content:
     """Decode an exact key's content; b"" gives an empty one. Raises struct.error if truncated."""
     if not data:
         return Content()
-    has_value, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(data)
+    flags, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(data)
     end = HEAD.size + count * ENTRY.size
-    value = data[end:] if has_value else None
-    return Content(value, version, ttl_ms, since, forgotten, data[HEAD.size : end])
+    value, done = data[end:] if flags else None, data[HEAD.size : end]
+    return Content(value, version, ttl_ms, since, forgotten, done, flags > HAS_VALUE)
 
 
 def lifetime_of(content: bytes) -> tuple[int, bytes]:
@@ -102,14 +117,27 @@ def lifetime_of(content: bytes) -> tuple[int, bytes]:
     return (ttl_ms, since) if has_value and ttl_ms else (0, NO_ID)
 
 
+def is_punctual(content: bytes) -> bool:
+    """Return whether an encoded content has a value with a punctual lifetime."""
+    return bool(content) and content[0] > HAS_VALUE
+
+
+def is_over(ttl_ms: int, is_punctual: bool, age_ms: int) -> bool:
+    """Return whether a lifetime has ended, once an owner has timed it for `age_ms`."""
+    return 0 < (ttl_ms if is_punctual else ttl_ms * MAX_DRIFT) < age_ms
+
+
 def expired(content: Content) -> Content:
-    return content._replace(value=None, version=content.version + 1, ttl_ms=0, since=NO_ID)
+    return Content(None, content.version + 1, 0, NO_ID, content.forgotten, content.done)
 
 
 def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
     """Apply an operation. Return the new content (the same object if unchanged) and the result."""
     if operation.kind == Kind.GET:
         return content, Result(End.DONE, content.shown, content.value)
+    if operation.kind == Kind.INSPECT:
+        shown = content.with_ids(NO_ID, b"") if content.has_history else Content()
+        return content, Result(End.DONE, content.shown, shown.to_bytes())
     earlier = _stored_result(content, operation.id)
     if earlier is not None:
         return content, earlier
@@ -129,12 +157,10 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
     kind, value, condition, ttl_ms, id_, *_ = operation
     version = content.version + 1
     if kind == Kind.RESTORE:
-        # The version of a key that was never written comes from the floor, and does not count.
-        has_history = content.value is not None or content.done
-        if has_history and content.version >= (condition or 0):
+        if content.has_history and content.version >= (condition or 0):
             return End.REFUSED
         version = max(version, (condition or 0) + VERSION_GAP)
-    elif condition not in (None, content.shown):
+    elif condition is not None and not _is_met(condition, content):
         return End.REFUSED
     if kind == Kind.DELETE:
         return Content(None, version, 0, NO_ID, content.forgotten, content.done)
@@ -143,11 +169,26 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
         if total is None:
             return End.NO_NUMBER
         value = b"%d" % total
+    elif kind == Kind.EXPIRE:
+        value = content.value
     keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEEP_TTL
-    since = id_ if ttl_ms else NO_ID
     if keeps_lifetime:
-        ttl_ms, since = content.ttl_ms, content.since
-    return Content(value, version, ttl_ms, since, content.forgotten, content.done)
+        return Content(value, version, *content[2:])
+    since, is_punctual = (id_, kind in (Kind.SET, Kind.EXPIRE)) if ttl_ms else (NO_ID, False)
+    return Content(value, version, ttl_ms, since, content.forgotten, content.done, is_punctual)
+
+
+def _is_met(condition: int, content: Content) -> bool:
+    if condition >= 0:
+        return condition == content.shown
+    if condition == IF_PRESENT:
+        return content.value is not None
+    if condition == IF_INTEGER:
+        held = content.value or b"0"
+        return held == b"0" or not held.startswith((b"0", b"-0"))
+    # A tombstone is removed a minute after the last write, so older changes go unnoticed.
+    is_unchanged = not content.has_history or condition == if_absent_since(content.version)
+    return content.value is None and is_unchanged
 
 
 def _sum(held: bytes | None, amount: bytes | None) -> int | None:

@@ -145,7 +145,7 @@ class ExactOwner:
         return self._route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
-        self._proposer.wall_ms = wall_ms
+        self._proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
         # Repeated at every tick, in case an earlier call's record was rolled back.
         out: list[Out] = [*self.acceptor.on_placement(self._placement)]
         if self.acceptor.founding and self._founded_at is None:

@@ -40,8 +40,6 @@ WITHOUT_VOTES = (
     " owners; see `dynamo-ray status`"
 )
 NONE_REFUSED: Mapping[int, Refused] = {}
-# The greatest ratio between the rates of two system clocks, each of which may drift by 1 %.
-MAX_DRIFT = 1.01 / 0.99
 
 
 class PaxosPhase(Enum):
@@ -475,5 +473,4 @@ def _latest(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
 
 
 def _after_expiry(content: Content, age_ms: int) -> Content:
-    is_expired = content.value is not None and 0 < content.ttl_ms * MAX_DRIFT < age_ms
-    return expired(content) if is_expired else content
+    return expired(content) if content.is_expired(age_ms) else content

@@ -14,9 +14,16 @@ from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.content import ENTRY, HEAD, ID_RETENTION_MS, TIME, lifetime_of
+from dynamo_ray.core.exact.content import (
+    ENTRY,
+    HEAD,
+    ID_RETENTION_MS,
+    TIME,
+    is_over,
+    is_punctual,
+    lifetime_of,
+)
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.proposer import MAX_DRIFT
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
 
@@ -49,10 +56,8 @@ class ExactSweeper:
             if self._me not in owners:
                 continue
             later_ms = owners.index(self._me) * ID_RETENTION_MS
-            if (
-                ttl_ms
-                and self._acceptor.age_ms(*place, content, now_ms) > ttl_ms * MAX_DRIFT + later_ms
-            ):
+            age_ms = self._acceptor.age_ms(*place, content, now_ms)
+            if is_over(ttl_ms, is_punctual(content), age_ms - later_ms):
                 expired.append(place)
             elif not content[0] and last_write_ms(content) < wall_ms - ID_RETENTION_MS - later_ms:
                 if not later_ms or self._may_try(place[1], now_ms):

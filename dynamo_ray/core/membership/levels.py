@@ -38,6 +38,8 @@ class Level(IntEnum):
     """Puts may carry an absolute expiry time (since release 0.6)."""
     QUORUM_READS = 6
     """Nodes answer a coordinator's quorum reads of exact keys (since release 0.7)."""
+    REDIS = 7
+    """Nodes run the operations on exact keys that Redis commands need (since release 0.7)."""
 
 
 LATEST = max(Level)

@@ -65,7 +65,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
-from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
 _CLASSES: tuple[Any, ...] = (
@@ -124,7 +124,7 @@ _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
 _BYTES_OR_NONE = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
-_EXACT_KINDS = frozenset(map(int, Kind))
+_EXACT_KINDS = frozenset(range(Kind.SET))  # those that a client may send
 MAX_DIGITS = 19  # the most digits of a number that can be added
 # Replaces the reply of a member that does not support exact keys.
 TOO_OLD = Refused(
@@ -318,8 +318,9 @@ def _check_exact(message: ClientExact) -> None:
             f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add)"
             " or 4 (restore)"
         )
-    ttls_ms = set(message.ttls_ms) - {KEEP_TTL}
-    if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > TTL_MAX_MS):
+    # A backup may hold a longer lifetime, which a Redis client has set.
+    lifetimes = set(zip(message.kinds, message.ttls_ms, strict=True))
+    if any(not 0 <= ms <= (2**63 if kind == Kind.RESTORE else KEEP_TTL) for kind, ms in lifetimes):
         raise BadMessageError(
             "the lifetime (TTL) of an exact key is out of range; pass one of up to 100 years, or 0"
             " for no expiry"

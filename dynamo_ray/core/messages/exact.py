@@ -2,6 +2,9 @@
 
 An operation has a kind, a value and a condition. The condition is the version number that the key
 must have: 0 means that the key must be absent, and None accepts any version.
+
+The Redis server in a coordinator also uses the negative conditions and the kinds from SET on. A
+node below the feature level REDIS refuses those conditions, and treats SET as a PUT.
 """
 
 from __future__ import annotations
@@ -13,6 +16,16 @@ from typing import ClassVar, NamedTuple
 
 from dynamo_ray.core.messages.messages import Failure
 from dynamo_ray.core.values import value
+
+IF_PRESENT = -1
+"""The condition that the key has a value."""
+IF_INTEGER = -2
+"""The condition that the key is absent, or holds an integer without leading zeros."""
+
+
+def if_absent_since(version: int) -> int:
+    """Return the condition that a key has had no value since INSPECT found none at `version`."""
+    return -3 - version
 
 
 class Kind(IntEnum):
@@ -27,6 +40,15 @@ class Kind(IntEnum):
     The condition is the version in the backup. The new version is far above it, to skip the
     versions that may have been used after the backup.
     """
+    SET = 5
+    """A put whose lifetime is punctual: it gets no margin for clock drift, unlike a lease."""
+    EXPIRE = 6
+    """Give the key's value a new punctual lifetime. The condition must be IF_PRESENT."""
+    INSPECT = 7
+    """A get that returns the encoded content, without the ids of recent writes."""
+
+
+READS = frozenset({Kind.GET, Kind.INSPECT})
 
 
 class End(IntEnum):
