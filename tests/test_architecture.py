@@ -41,6 +41,7 @@ LAYERS["core.repair"] = {"core.replica", "core.exact"} | LAYERS["core.replica"]
 LAYERS["core.node"] = {"core.repair"} | LAYERS["core.repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.reading"] = LAYERS["core.coordination"]
+LAYERS["core.redis"] = {"core.client", "core.exact"} | LAYERS["core.exact"]
 LAYERS["core.metrics"] = {"core"}
 LAYERS["worker_thread"] = set()
 LAYERS["runtime"] = {"worker_thread"}
@@ -56,7 +57,8 @@ LAYERS |= {
     "native": BASE,
     "wire": {"native", "runtime"} | BASE,
     "storage": {"native"} | BASE,
-    "server": {"native", "wire", "storage", "runtime"} | BASE,
+    "redis": {"wire", "runtime"} | BASE,
+    "server": {"native", "wire", "redis", "storage", "runtime"} | BASE,
     "actors": {"server", "wire", "storage", "profiles", "restarts"} | BASE,
     "client": {"native", "wire", "resolvers", "lazily", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,
@@ -81,6 +83,7 @@ EXTERNAL: dict[str, set[str]] = {
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
     "greenlet": {"virtual"},
+    "lupa": {"redis"},
     "uvloop": {"wire", "client", "cluster"},
     "yaml": {"profiles"},
     "typer": {"cli"},
@@ -96,6 +99,7 @@ BANNED_IMPORTS: dict[str, set[str]] = {
 }
 # The simulator also runs real servers, so they get time, randomness and locks from runtime.py.
 IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
+SIMULATED = {"server", "wire", "redis"}
 NOT_SIMULATED = {
     "dynamo_ray/server/log_sync_watchdog.py",  # runs as a separate process
     "dynamo_ray/server/process_metrics.py",  # measures the real process
@@ -246,7 +250,7 @@ def repeatable(module: Module) -> Complaints:
     for line, name in module.imports:
         if name.split(".")[0] in BANNED_IMPORTS.get(module.part, set()) and module.is_product:
             yield line, f"{module.part} runs in the simulator: no {name.split('.')[0]}"
-        is_simulated = module.part in {"server", "wire"} and module.path not in NOT_SIMULATED
+        is_simulated = module.part in SIMULATED and module.path not in NOT_SIMULATED
         if is_simulated and module.is_product and name.split(".")[0] in IN_VIRTUAL_TIME:
             yield line, f"take it from runtime.py, which the simulator replaces: {name}"
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.coordination.coordinator import Coordinator
@@ -57,6 +57,9 @@ from dynamo_ray.server.tracing import ask_traced
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
+if TYPE_CHECKING:
+    from dynamo_ray.server.redis_port import RedisPort
+
 # Grace period at shutdown, in which clients learn of it and switch to another coordinator.
 GRACE_S = 0.3
 LEAVE_POLL_S = 0.01
@@ -81,8 +84,21 @@ class CoordinatorServer(Member):
         self.requests = 0
         self.answers = ClientMetrics()
         self.leaving = False
+        self.redis: RedisPort | None = None
+        self.nodes_support_redis = False
         self._fast_path = fast_path_for(self)
         self._check_level()
+
+    def serve_redis(self, port: int | None) -> None:
+        """Serve Redis clients on `port`, or stop serving them if it is None."""
+        if port is None or self.leaving:
+            if self.redis is not None:
+                self.redis.close()
+            return
+        from dynamo_ray.server.redis_port import RedisPort  # most coordinators never need it
+
+        self.redis = self.redis or RedisPort(self, self._secrets)
+        self.redis.open(port)
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle a client's request, and send the reply on `connection`.
@@ -192,6 +208,7 @@ class CoordinatorServer(Member):
             return
         if leave_record.member == self.me:
             self.leaving = True
+            self.serve_redis(None)
         else:
             # The notice is from an earlier process of this name, so publish a newer record.
             self.record = refutation(
@@ -214,9 +231,13 @@ class CoordinatorServer(Member):
         self.ordinary.on_tick(now)
         self.exact.on_tick(now)
         self._features.on_tick()
+        if self.redis is not None:
+            self.redis.server.on_tick(now)
 
     async def leave(self, timeout_s: float) -> None:
         """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
+        if self.redis is not None:
+            await self.redis.drain(timeout_s / 2)
         self.leaving = True
         if self.record is not None:
             self.learn(View().with_records([leave_record(self.record, wall_ms())]))
@@ -228,6 +249,9 @@ class CoordinatorServer(Member):
 
     async def close(self) -> None:
         """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
+        if self.redis is not None:
+            self.redis.close()
+            self.redis.server.store.close()
         self._reset_fast_path()
         self.ordinary.close()
         self.exact.close()
@@ -246,18 +270,20 @@ class CoordinatorServer(Member):
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
-        return known
+        return known | (self.redis.status() if self.redis else {})
 
     def metrics(self) -> dict[str, Rows]:
         machine = self.coordinator
         return {
             **super().metrics(),
             **self.answers.metrics(self._fast_path),
+            **(self.redis.server.metrics() if self.redis else {}),
             "dynamo_read_repairs_total": [[machine.repaired]],
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
 
     def _check_level(self) -> None:
+        self.nodes_support_redis = self._features.nodes_support(Level.REDIS)
         has_level = self._features.nodes_support(Level.QUORUM_READS)
         if has_level != self.exact_requests.has_quorum_reads:
             self._reset_fast_path()

@@ -299,6 +299,7 @@ async def _cut(server: Any) -> None:
     # A dead process does not notice that its connections close.
     if isinstance(server, CoordinatorServer):
         vars(server.ordinary)["perform"] = vars(server.exact)["perform"] = _do_nothing
+        server.serve_redis(None)
     else:
         server.perform = _do_nothing
     for task in tuple(server._tasks):

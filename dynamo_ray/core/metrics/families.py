@@ -49,6 +49,21 @@ _OF_COORDINATORS = (
         COUNTER,
         "Puts that were also sent to a second owner because the first one was slow",
     ),
+    Family("dynamo_redis_connections", GAUGE, "Open connections of Redis clients"),
+    Family("dynamo_redis_commands_total", COUNTER, "Redis commands, by name", ("command",)),
+    Family(
+        "dynamo_redis_errors_total",
+        COUNTER,
+        "Error replies to Redis clients, by their first word",
+        ("code",),
+    ),
+    Family(
+        "dynamo_redis_disconnects_total",
+        COUNTER,
+        "Connections of Redis clients that the server closed. Reasons: too_many, no_password, "
+        "protocol_error, slow_reader, memory, tls",
+        ("reason",),
+    ),
 )
 _OF_NODES = (
     Family(

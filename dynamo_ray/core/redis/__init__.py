@@ -1,0 +1,1 @@
+"""How Redis commands become reads and conditional writes of exact keys."""

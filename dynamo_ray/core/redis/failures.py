@@ -1,0 +1,47 @@
+"""Translates the failures of operations on exact keys into retries and Redis errors."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.messages.messages import Code, Failure
+
+# Each error code tells the client whether the command may have taken effect. Only UNKNOWN may have.
+UNKNOWN = (
+    "UNKNOWN the key's owners did not confirm the command in time, so it may or may not take"
+    " effect; read the key before you repeat it"
+)
+NO_MAJORITY = (
+    "NOREPLICAS no majority of the key's owners is available, so the command had no effect;"
+    " retry later, and see `dynamo-ray status`"
+)
+FULL = (
+    "OOM the cluster is full and evicts nothing, so the command had no effect; delete keys or add"
+    " nodes, and see `dynamo-ray status`"
+)
+OVERLOADED = (
+    "TRYAGAIN the cluster did not get to the command in time, so it had no effect; retry later"
+)
+CONTENDED = (
+    "TRYAGAIN other clients kept changing the key, so the command had no effect; retry later"
+)
+# The operation was not applied, and may succeed a moment later.
+TRANSIENT = frozenset({Code.OVERLOADED, Code.EXPIRED, Code.NOT_READY, Code.OTHER_EPOCH})
+
+
+def is_retried(failure: Failure, is_write: bool) -> bool:
+    """Return whether a failed operation is safe to retry, and may succeed then."""
+    if failure.code in (Code.UNKNOWN, Code.TOO_LONG):
+        return not is_write  # rule known-outcomes
+    return failure.code in TRANSIENT
+
+
+def error_text(failure: Failure, is_write: bool) -> str:
+    """Return the error reply for an operation that has finally failed."""
+    if is_retried(failure, is_write):
+        return OVERLOADED
+    if failure.code in (Code.UNKNOWN, Code.TOO_LONG):
+        return UNKNOWN
+    if failure.code in (Code.NO_MEMORY, Code.READ_ONLY):
+        return FULL
+    if failure.code == Code.UNAVAILABLE:
+        return NO_MAJORITY
+    return f"ERR {failure.text or f'the cluster refused the command with code {failure.code}'}"

@@ -1,0 +1,98 @@
+"""Combines operations on exact keys into requests, and limits the requests in flight."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from dynamo_ray.core.messages.exact import Kind
+from dynamo_ray.core.redis.cell import Write
+from dynamo_ray.core.redis.jobs import Job
+from dynamo_ray.core.settings import Limits
+
+MAX_ROWS = 250
+MAX_REPLY_BYTES = 8 * 1024 * 1024
+# Few requests in flight make large batches, which cost less per key. A request that has become slow
+# stops counting, so that keys with a hung owner do not hold up the others.
+MAX_FRESH, FRESH_S = 2, 0.05
+MAX_IN_FLIGHT = 64
+NO_WRITE = Write(Kind.GET)
+
+
+class Row:
+    """One operation on an exact key, and the jobs that wait for its result."""
+
+    __slots__ = ("holds_key", "is_shortcut", "jobs", "key", "write")
+
+    def __init__(
+        self,
+        key: bytes,
+        jobs: list[Job],
+        holds_key: bool = False,
+        write: Write = NO_WRITE,
+        is_shortcut: bool = False,
+    ) -> None:
+        self.key = key
+        self.jobs = jobs
+        self.holds_key = holds_key
+        """True if later jobs that write the key wait for this row."""
+        self.write = write
+        self.is_shortcut = is_shortcut
+
+
+class Request:
+    """Rows that are sent to the coordinator together."""
+
+    __slots__ = ("ids", "lane", "rows", "sent_at")
+
+    def __init__(self, lane: Lane, rows: list[Row], sent_at: float) -> None:
+        self.lane = lane
+        self.rows = rows
+        self.sent_at = sent_at
+        self.ids: list[bytes] = []
+
+
+class Lane:
+    """A queue of rows of one kind: gets, inspections or writes (`Kind.SET`)."""
+
+    def __init__(self, kind: Kind, limits: Limits) -> None:
+        self.kind = kind
+        self.rows: deque[Row] = deque()
+        self._limits = limits
+        self._in_flight: dict[Request, None] = {}  # oldest first
+        self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
+
+    @property
+    def opens_at(self) -> float | None:
+        """The time from which another request may be sent, or None if it must await a reply."""
+        if len(self._in_flight) < MAX_FRESH:
+            return 0.0
+        if len(self._in_flight) >= MAX_IN_FLIGHT:
+            return None
+        return list(self._in_flight)[-MAX_FRESH].sent_at + FRESH_S
+
+    def is_open(self, now: float) -> bool:
+        opens_at = self.opens_at
+        return opens_at is not None and opens_at <= now
+
+    def take(self) -> list[Row]:
+        """Remove and return as many rows as fit into one request."""
+        most = max(1, MAX_REPLY_BYTES // (self._value_bytes + 1))
+        count = min(most, MAX_ROWS, self._limits.batch_keys, len(self.rows))
+        if self.kind != Kind.SET:
+            return [self.rows.popleft() for _ in range(count)]
+        rows, size = list[Row](), 0
+        while len(rows) < count:
+            size += len(self.rows[0].write.value or b"")
+            if rows and size > self._limits.batch_bytes:
+                break
+            rows.append(self.rows.popleft())
+        return rows
+
+    def begin(self, rows: list[Row], now: float) -> Request:
+        request = Request(self, rows, now)
+        self._in_flight[request] = None
+        return request
+
+    def end(self, request: Request, largest_value_bytes: int) -> None:
+        del self._in_flight[request]
+        self._value_bytes = max(largest_value_bytes, self._value_bytes * 7 // 8)

@@ -1,0 +1,167 @@
+"""Splits a client's byte stream into commands, in linear time and bounded memory."""
+
+from __future__ import annotations
+
+import re
+
+MAX_LINE_BYTES = 64 * 1024
+MAX_BULK_BYTES = 512 * 1024 * 1024  # as in Redis; a longer length means a damaged stream
+MAX_WORDS = 2**31 - 1
+WORD_OVERHEAD = 64  # the memory that Python needs for a word besides its bytes
+MAX_WORDS_BEFORE_AUTH, MAX_BULK_BYTES_BEFORE_AUTH = 10, 16 * 1024
+ARRAY, BULK = b"*$"
+TOO_LARGE: list[bytes] = [b""]
+"""Returned in place of a command that exceeded the limit, and was skipped."""
+
+_WORD = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.S)
+_ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.S)
+_ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class ProtocolError(Exception):
+    """Raised for input after which the start of the next command cannot be found."""
+
+
+class Parser:
+    """An incremental parser of RESP arrays and inline commands."""
+
+    __slots__ = (
+        "_at",
+        "_data",
+        "_left",
+        "_max_bytes",
+        "_more",
+        "_size",
+        "_skip",
+        "_wanted",
+        "_words",
+    )
+
+    def __init__(self, max_command_bytes: int) -> None:
+        self._max_bytes = max_command_bytes
+        self._data, self._at = b"", 0
+        # Later input is appended to `_data` only once that gives `_wanted` unparsed bytes.
+        self._more, self._wanted = bytearray(), 0
+        # The incomplete command: its words, their size, and the number of missing words.
+        self._words: list[bytes] = []
+        self._size = self._left = 0
+        self._skip = 0  # the remaining bytes of a word of a command that is too large
+
+    @property
+    def unparsed_bytes(self) -> int:
+        return len(self._data) - self._at + len(self._more)
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory that the parser uses, including the words of an incomplete command."""
+        return len(self._data) + len(self._more) + (self._size if self._words else 0)
+
+    def feed(self, chunk: bytes) -> None:
+        if self._data or self._more:
+            self._more += chunk
+        else:
+            self._data = chunk
+
+    def next_command(self, is_authenticated: bool) -> list[bytes] | None:
+        """Return the next complete command, or None if there is none. Raises ProtocolError."""
+        while self._data or self._more:
+            words = self._parse(is_authenticated) if self._at < len(self._data) else None
+            if self._at == len(self._data):
+                self._data, self._at, self._wanted = b"", 0, 0
+            if words:
+                return words
+            if words is None:
+                if not self._more or self.unparsed_bytes < self._wanted:
+                    break
+                self._data, self._at = self._data[self._at :] + self._more, 0
+                self._more = bytearray()
+        return None
+
+    def _parse(self, is_authenticated: bool) -> list[bytes] | None:
+        """Continue the current command. Return it, [] if it is empty, or None if incomplete."""
+        data, at, left, words, size = self._data, self._at, self._left, self._words, self._size
+        if not left:
+            if data[at] != ARRAY:
+                return self._parse_inline()
+            end = data.find(b"\r\n", at, at + MAX_LINE_BYTES)
+            if end < 0:
+                return self._await_line("too big mbulk count string")
+            left, at, size = _count(data[at + 1 : end], is_authenticated), end + 2, 0
+        while left:
+            if self._skip:
+                skipped = min(self._skip, len(data) - at)
+                at, self._skip = at + skipped, self._skip - skipped
+                if self._skip:
+                    break
+                left -= 1
+                continue
+            end = data.find(b"\r\n", at, at + MAX_LINE_BYTES)
+            if end < 0:
+                self._at = at
+                self._await_line("too big bulk count string")
+                break
+            if data[at] != BULK:
+                raise ProtocolError(f"expected '$', got '{data[at : at + 1].decode('latin-1')}'")
+            digits = data[at + 1 : end]
+            if not digits.isdigit() or end - at > 10 or (length := int(digits)) > MAX_BULK_BYTES:
+                raise ProtocolError("invalid bulk length")
+            if length > MAX_BULK_BYTES_BEFORE_AUTH and not is_authenticated:
+                raise ProtocolError("unauthenticated bulk length")
+            stop = end + 2 + length
+            if size + length > self._max_bytes:
+                words.clear()
+                at, size, self._skip = end + 2, self._max_bytes + 1, length + 2
+                continue
+            if data[stop : stop + 2] != b"\r\n":
+                if stop + 2 <= len(data):
+                    raise ProtocolError("a bulk string is longer than its length says")
+                self._wanted = stop + 2 - at
+                break
+            words.append(data[end + 2 : stop])
+            at, left, size = stop + 2, left - 1, size + length + WORD_OVERHEAD
+        self._at, self._left, self._size = at, left, size
+        if left:
+            return None
+        self._words = []
+        return TOO_LARGE if size and not words else words
+
+    def _parse_inline(self) -> list[bytes] | None:
+        at = self._at
+        end = self._data.find(b"\n", at, at + MAX_LINE_BYTES)
+        if end < 0:
+            return self._await_line("too big inline request")
+        self._at = end + 1
+        return split_words(self._data[at:end])
+
+    def _await_line(self, problem: str) -> list[bytes] | None:
+        if len(self._data) - self._at >= MAX_LINE_BYTES:
+            raise ProtocolError(problem)
+        self._wanted = 0
+        return None
+
+
+def _count(text: bytes, is_authenticated: bool) -> int:
+    """Return the number of words in a command, given its header. Negative numbers count as 0."""
+    if len(text) > 20 or not text.removeprefix(b"-").isdigit() or (count := int(text)) > MAX_WORDS:
+        raise ProtocolError("invalid multibulk length")
+    if count > MAX_WORDS_BEFORE_AUTH and not is_authenticated:
+        raise ProtocolError("unauthenticated multibulk length")
+    return max(0, count)
+
+
+def split_words(line: bytes) -> list[bytes]:
+    """Split an inline command into words, which may be quoted as in redis-cli."""
+    line, words, at = line.strip(), list[bytes](), 0
+    while at < len(line):
+        found = _WORD.match(line, at)
+        if found is None:
+            raise ProtocolError("unbalanced quotes in request")
+        bare, double, single = found.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescape, double) + single.replace(b"\\'", b"'"))
+        at = found.end()
+    return words
+
+
+def _unescape(found: re.Match[bytes]) -> bytes:
+    code = found[1]
+    return bytes.fromhex(code[1:].decode()) if len(code) == 3 else _ESCAPED.get(code, code)

@@ -1,0 +1,98 @@
+"""The Redis server of one coordinator: what its connections share, and their common limits."""
+
+from __future__ import annotations
+
+import hmac
+import resource
+from collections import Counter
+from collections.abc import Iterable
+
+from dynamo_ray import runtime
+from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.ordered import OrderedSet
+from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.redis.connection import Connection
+from dynamo_ray.redis.cursors import Cursors
+from dynamo_ray.redis.scripts import ScriptCache
+from dynamo_ray.redis.store import Ask, Store
+
+MAX_CONNECTIONS = 10_000
+RESERVED_FILES = 512  # for the coordinator's connections to nodes and to other clients
+MAX_COMMAND_BYTES = 32 * MIB
+MAX_BUFFERED_BYTES = 512 * MIB  # the input, replies and transactions of all connections
+CHECKS_PER_TICK = 100
+ERROR_CODES = "ERR EXECABORT NOAUTH NOREPLICAS NOSCRIPT OOM TRYAGAIN UNKNOWN WRONGPASS".split()
+TOO_MANY = "ERR max number of clients reached; close idle connections, or use a connection pool"
+OUT_OF_BUFFERS = "ERR the server's buffers are full; send less at once, and read replies promptly"
+
+
+class RedisServer:
+    def __init__(self, ask: Ask, settings: Settings, passwords: Iterable[str]) -> None:
+        self.settings = settings
+        self.store = Store(ask, settings)
+        self.cursors = Cursors()
+        self.scripts = ScriptCache()
+        self.connections = OrderedSet[Connection]()
+        self.max_connections = _connection_limit()
+        self.max_command_bytes = max(MAX_COMMAND_BYTES, 2 * settings.limits.value_bytes)
+        self.began = runtime.monotonic()
+        self.accepted = 0
+        self.commands: Counter[str] = Counter()
+        self.errors: Counter[str] = Counter()
+        self.disconnects: Counter[str] = Counter()
+        self._passwords = [password.encode() for password in passwords]
+        self._buffered: dict[Connection, int] = {}
+        self._buffered_bytes = 0
+        self._unchecked: list[Connection] = []
+
+    def is_password(self, given: bytes) -> bool:
+        return any(hmac.compare_digest(given, password) for password in self._passwords)
+
+    def on_connected(self, connection: Connection) -> None:
+        self.accepted += 1
+        self.connections.add(connection)
+        if len(self.connections) > self.max_connections:
+            # Close the oldest one without a password, which may be the new one. So connections
+            # that never authenticate cannot lock clients out.
+            stranger = next(one for one in self.connections if not one.session.is_authenticated)
+            stranger.abort("too_many", TOO_MANY)
+
+    def on_disconnected(self, connection: Connection) -> None:
+        self.connections.discard(connection)
+        self._buffered_bytes -= self._buffered.pop(connection, 0)
+
+    def on_memory(self, connection: Connection, size: int) -> None:
+        """Record what a connection buffers, and close the largest ones if the total is too much."""
+        self._buffered_bytes += size - self._buffered.pop(connection, 0)
+        if size:
+            self._buffered[connection] = size
+        while self._buffered_bytes > MAX_BUFFERED_BYTES:
+            max(self._buffered, key=self._buffered.__getitem__).abort("memory", OUT_OF_BUFFERS)
+
+    def on_tick(self, now: float) -> None:
+        self._unchecked = self._unchecked or list(self.connections)
+        for _ in range(min(CHECKS_PER_TICK, len(self._unchecked))):
+            connection = self._unchecked.pop()
+            if connection in self.connections:
+                connection.check(now)
+
+    def count_error(self, error: CommandError) -> None:
+        code = str(error).partition(" ")[0]
+        self.errors[code if code in ERROR_CODES else "ERR"] += 1  # scripts can invent codes
+
+    def metrics(self) -> dict[str, Rows]:
+        # Errors are exported as 0 from the start: Prometheus misses a new series' first increment.
+        return {
+            "dynamo_redis_connections": [[len(self.connections)]],
+            "dynamo_redis_commands_total": [[*item] for item in self.commands.items()],
+            "dynamo_redis_errors_total": [[code, self.errors[code]] for code in ERROR_CODES],
+            "dynamo_redis_disconnects_total": [[*item] for item in self.disconnects.items()],
+        }
+
+
+def _connection_limit() -> int:
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files == resource.RLIM_INFINITY:
+        return MAX_CONNECTIONS
+    return min(MAX_CONNECTIONS, max(files - RESERVED_FILES, files // 2))

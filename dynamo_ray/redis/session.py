@@ -1,0 +1,133 @@
+"""The state of one client, and the dispatch of its commands."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dynamo_ray import runtime
+from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.jobs import Step, Words
+from dynamo_ray.redis import refusals
+from dynamo_ray.redis.arguments import wrong_arity
+from dynamo_ray.redis.commands import COMMANDS, Command, Role
+from dynamo_ray.redis.parser import TOO_LARGE
+from dynamo_ray.redis.plans import Plan, constant
+from dynamo_ray.redis.replies import Reply
+from dynamo_ray.redis.transactions import Transaction, Watch
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.server import RedisServer
+
+NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the password."
+BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
+STEP, PLAN = Role.STEP, Role.PLAN
+IN_SCRIPTS = frozenset({"ping", "echo", "time"})  # besides the commands that name keys
+
+
+class Session:
+    def __init__(self, server: RedisServer, number: int, address: str) -> None:
+        self.server = server
+        self.number = number
+        self.address = address
+        self.began = runtime.monotonic()
+        self.library: dict[bytes, bytes] = {}
+        self.has_quit = False
+        self.reset()
+
+    def reset(self) -> None:
+        self.is_authenticated = False
+        self.protocol = 2
+        self.name = b""
+        self.transaction: Transaction | None = None
+        self.watch: Watch | None = None
+        self.muted_replies: float = 0
+        """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
+
+    def mute(self, mode: bytes) -> None:
+        """Apply CLIENT REPLY. The count includes the reply to that command."""
+        if mode != b"SKIP" or self.muted_replies < math.inf:
+            self.muted_replies = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}[mode]
+
+    def may_overlap(self, words: Words) -> bool:
+        """Return whether a command may begin while earlier commands on keys are in flight."""
+        command = COMMANDS.get(words[0].upper())
+        return command is not None and command.role in (STEP, PLAN) and self.transaction is None
+
+    def execute(self, words: Words) -> Reply:
+        """Begin a command. Return its reply, its Plan, or a coroutine that returns the reply."""
+        command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
+        try:
+            if command is None or not command.accepts(words) or not self.is_authenticated:
+                command = self._checked(command, words)
+            self.server.commands[command.name] += 1
+            if self.transaction is not None and command.role is not Role.CONTROL:
+                return self._queue(self.transaction, command, words)
+            if command.role is STEP:
+                return Plan((Step(words[1], command.function, words, command.writes),))
+            return command.function(self, words)
+        except CommandError as error:
+            # As in Redis, a nested MULTI leaves the transaction intact.
+            is_nested = command and command.role is Role.CONTROL and command.accepts(words)
+            if self.transaction is not None and not is_nested:
+                self.transaction.fail()
+            return error.with_traceback(None)
+
+    def run_in_script(self, cell: Cell | None, may_write: bool, words: Words) -> Reply:
+        """Run a script's command on the cell of the script's key. Raises CommandError."""
+        command = self._checked(COMMANDS.get(words[0].upper()), words)
+        if (
+            not (command.role in (STEP, PLAN) and command.keys[0])
+            and command.name not in IN_SCRIPTS
+        ):
+            raise CommandError("ERR This Redis command is not allowed from script")
+        if command.writes and not may_write:
+            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        steps, join = self._plan(command, words)
+        replies = []
+        for step in steps:
+            if cell is None or step.key != cell.key:
+                raise CommandError(
+                    "ERR a script may use only one key, which it must get as KEYS[1]; keep the"
+                    " data in one value"
+                )
+            replies.append(step.function(cell, step.words))
+        return join(replies)
+
+    def _checked(self, command: Command | None, words: Words) -> Command:
+        if not self.is_authenticated and (command is None or command.name not in BEFORE_AUTH):
+            raise CommandError(NO_AUTH)
+        if words is TOO_LARGE:
+            raise CommandError(
+                f"ERR the command exceeds {self.server.max_command_bytes >> 20} MiB; send fewer"
+                f" keys, and values of up to {self.server.settings.limits.value_bytes} bytes"
+            )
+        if command is None:
+            raise refusals.unknown(words)
+        if not command.accepts(words):
+            raise wrong_arity(command.name)
+        return command
+
+    def _queue(self, transaction: Transaction, command: Command, words: Words) -> Reply:
+        is_mute = command.name == "client" and words[1].upper() == b"REPLY"
+        if command.role is Role.ALONE or is_mute:
+            raise CommandError(
+                f"ERR {command.name.upper()} cannot be part of a transaction here; send it before"
+                " MULTI or after EXEC"
+            )
+        return transaction.add(partial(self._plan, command, words), words)
+
+    def _plan(self, command: Command, words: Words) -> Plan:
+        if command.role is STEP:
+            return Plan((Step(words[1], command.function, words, command.writes),))
+        if command.role is PLAN:
+            plan: Plan | CommandError = self._call(command, words)
+            return constant(plan) if isinstance(plan, CommandError) else plan
+        return Plan((), lambda _: self._call(command, words))
+
+    def _call(self, command: Command, words: Words) -> Reply:
+        try:
+            return command.function(self, words)
+        except CommandError as error:
+            return error.with_traceback(None)

@@ -1,0 +1,179 @@
+"""Runs the steps of Redis commands on the cluster's exact keys, through the local coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from dynamo_ray import runtime
+from dynamo_ray.core.client.ids import CLIENT_BYTES
+from dynamo_ray.core.messages.messages import Failure, Refused
+from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
+from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
+from dynamo_ray.core.redis.jobs import Job, Step
+from dynamo_ray.core.redis.lanes import Request
+from dynamo_ray.core.redis.scheduler import Scheduler
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.redis.replies import MAX_REPLY_BYTES, TOO_LONG, Reply
+
+Ask = Callable[[Any, float, Callable[[Any], None]], None]
+"""Takes a request, its monotonic deadline, and the callback for the coordinator's reply."""
+OnReplies = Callable[[list[Reply]], None]
+KEYS_AT_ONCE = 128  # of one command or transaction, so that other connections get their turn
+PAGE_KEYS = 1000
+PAGE_PAUSE_S = 0.1
+
+_log = logging.getLogger("dynamo_ray.redis")
+
+
+class Store:
+    """The shell around the scheduler of core/redis. All connections share it."""
+
+    def __init__(self, ask: Ask, settings: Settings) -> None:
+        self._ask = ask
+        self._times = settings.times
+        # Long enough to fail over from a hung owner twice.
+        self._timeout_s = min(2 * settings.times.timeout_s, settings.times.timeout_max_s)
+        self._scheduler = Scheduler(runtime.random_bytes(CLIENT_BYTES), settings.limits)
+        self._loop = asyncio.get_running_loop()
+        self._is_scheduled = self._is_closed = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._wakes_at = math.inf
+
+    def run(self, steps: Sequence[Step], on_replies: OnReplies) -> None:
+        """Run steps, and call `on_replies` later. Only steps on the same key are ordered."""
+        if len(steps) == 1:
+            self.add_job(steps, steps[0].writes, on_replies)
+        elif steps:
+            _Batch(self, steps, on_replies).add_jobs()
+        else:
+            self._loop.call_soon(on_replies, [])
+
+    async def results(self, steps: Sequence[Step]) -> list[Reply]:
+        """Run steps and return their replies. Raises the first error among them."""
+        replies: list[Reply] = await self._called_back(partial(self.run, steps))
+        for reply in replies:
+            if isinstance(reply, CommandError):
+                raise reply
+        return replies
+
+    async def pages(
+        self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
+    ) -> AsyncIterator[Sequence[bytes]]:
+        """Yield the keys after `after` that begin with `prefix`, in order. Pages may be empty."""
+        size = min(first_size, PAGE_KEYS)
+        while True:
+            page = await self._page(ClientRange(prefix, after, size, 0, True))
+            yield page.keys
+            if page.last:
+                return
+            # Deleted keys count toward a page's size, and there may be many more of them.
+            after, size = page.end, min(4 * size, PAGE_KEYS)
+
+    def add_job(self, steps: Sequence[Step], writes: bool, on_replies: OnReplies) -> None:
+        job = Job(steps, on_replies, runtime.monotonic() + self._timeout_s)
+        self._scheduler.add(job, writes)
+        if not self._is_scheduled:
+            self._schedule()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._is_closed = True
+
+    async def _page(self, request: ClientRange) -> RangeDone:
+        retry_until = runtime.monotonic() + self._timeout_s
+        while True:
+            # The first listing after an idle period can take seconds.
+            expires = runtime.monotonic() + self._times.timeout_max_s
+            reply: RangeDone | Refused = await self._called_back(
+                partial(self._ask, request, expires)
+            )
+            if isinstance(reply, RangeDone):
+                if not reply.incomplete:
+                    return reply
+                error, may_retry = NO_MAJORITY, True
+            else:
+                failure = Failure(0, reply.code, 0, 0, reply.text)
+                error, may_retry = error_text(failure, False), is_retried(failure, False)
+            if not may_retry or runtime.monotonic() >= retry_until:
+                raise CommandError(error)
+            await asyncio.sleep(PAGE_PAUSE_S)
+
+    def _called_back(self, begin: Callable[[Callable[[Any], Any]], None]) -> asyncio.Future[Any]:
+        future: asyncio.Future[Any] = self._loop.create_future()
+        begin(lambda result: None if future.done() else future.set_result(result))
+        return future
+
+    def _schedule(self) -> None:
+        # The jobs of all connections that are ready in this iteration of the loop share requests.
+        self._is_scheduled = True
+        self._loop.call_soon(self._advance)
+
+    def _advance(self) -> None:
+        if self._is_closed:
+            return
+        self._is_scheduled = False
+        scheduler, now = self._scheduler, runtime.monotonic()
+        for request, message in scheduler.advance(now, runtime.wall_ms()):
+            self._ask(message, now + self._timeout_s, partial(self._on_reply, request))
+        finished, scheduler.finished = scheduler.finished, []
+        for job in finished:
+            try:
+                job.to(job.replies)
+            except Exception:  # the other connections must still get their replies
+                _log.exception("unexpected error while answering a Redis command")
+        wakes_at = scheduler.wakes_at()
+        if wakes_at is not None and wakes_at < self._wakes_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._wakes_at = wakes_at
+            self._timer = self._loop.call_later(max(0.0, wakes_at - now), self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer, self._wakes_at = None, math.inf
+        if not self._is_scheduled:
+            self._advance()
+
+    def _on_reply(self, request: Request, reply: Any) -> None:
+        self._scheduler.on_reply(request, reply, runtime.monotonic(), runtime.wall_ms())
+        if not self._is_scheduled:
+            self._schedule()
+
+
+class _Batch:
+    """Steps on any keys: one job per key, a limited number of them at a time."""
+
+    def __init__(self, store: Store, steps: Sequence[Step], on_replies: OnReplies) -> None:
+        self._store, self._steps, self._on_replies = store, steps, on_replies
+        indexes: dict[bytes, list[int]] = {}
+        for at, step in enumerate(steps):
+            indexes.setdefault(step.key, []).append(at)
+        self._unsent = iter(indexes.values())
+        self._replies: list[Reply] = [None] * len(steps)
+        self._open = self._size = 0
+
+    def add_jobs(self) -> None:
+        for indexes in islice(self._unsent, KEYS_AT_ONCE):
+            steps = [self._steps[at] for at in indexes]
+            writes = any([step.writes for step in steps])
+            self._open += 1
+            self._store.add_job(steps, writes, partial(self._on_job, indexes))
+        if not self._open:
+            self._on_replies(self._replies)
+
+    def _on_job(self, indexes: list[int], replies: list[Reply]) -> None:
+        for at, reply in zip(indexes, replies, strict=True):
+            if type(reply) is bytes:
+                self._size += len(reply)
+                reply = reply if self._size <= MAX_REPLY_BYTES else CommandError(TOO_LONG)
+            self._replies[at] = reply
+        self._open -= 1
+        if not self._open:
+            self.add_jobs()

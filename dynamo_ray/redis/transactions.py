@@ -1,0 +1,120 @@
+"""MULTI, EXEC and WATCH.
+
+A transaction's commands on one key are one job, and so are atomic. Its commands on different keys
+are independent of each other. After WATCH a transaction may use only the watched key, so the check
+of the key and all changes are a single conditional write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.jobs import Step, Words, run_steps
+from dynamo_ray.redis.parser import WORD_OVERHEAD
+from dynamo_ray.redis.plans import Plan, join_all
+from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.session import Session
+
+QUEUED = Status(b"QUEUED")
+STEP_OVERHEAD = 256  # the memory of a command's plan
+ONE_KEY = (
+    "a transaction with WATCH may use only the one watched key, because keys cannot change"
+    " together; keep the data in one value"
+)
+
+
+class Watch(NamedTuple):
+    key: bytes
+    revision: int
+
+
+class Transaction:
+    """The commands that a connection has queued since MULTI."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.queued: list[Callable[[], Plan]] = []
+        self.size = 0
+        self.has_failed = False
+        self._max_bytes = max_bytes
+
+    def add(self, plan: Callable[[], Plan], words: Words) -> Reply:
+        if self.has_failed:
+            return QUEUED
+        self.size += sum(map(len, words)) + WORD_OVERHEAD * len(words) + STEP_OVERHEAD
+        if self.size > self._max_bytes:
+            raise CommandError(
+                f"ERR a transaction holds up to {self._max_bytes >> 20} MiB; split it, or use a"
+                " pipeline without MULTI"
+            )
+        self.queued.append(plan)
+        return QUEUED
+
+    def fail(self) -> None:
+        self.queued, self.size, self.has_failed = [], 0, True
+
+
+def multi(session: Session, words: Words) -> Reply:
+    if session.transaction is not None:
+        raise CommandError("ERR MULTI calls can not be nested")
+    session.transaction = Transaction(session.server.max_command_bytes)
+    return OK
+
+
+def discard(session: Session, words: Words) -> Reply:
+    if session.transaction is None:
+        raise CommandError("ERR DISCARD without MULTI")
+    session.transaction = session.watch = None
+    return OK
+
+
+def unwatch(session: Session, words: Words) -> Reply:
+    session.watch = None
+    return OK
+
+
+async def watch(session: Session, words: Words) -> Reply:
+    if session.transaction is not None:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    key = words[1] if session.watch is None else session.watch.key
+    if set(words[1:]) != {key}:
+        raise CommandError(f"ERR {ONE_KEY}")
+    if session.watch is None:
+        (revision,) = await session.server.store.results([Step(key, _revision, (), False)])
+        session.watch = Watch(key, revision)
+    return OK
+
+
+def _revision(cell: Cell, words: Words) -> int | None:
+    return cell.revision
+
+
+def exec_(session: Session, words: Words) -> Plan:
+    transaction, watched = session.transaction, session.watch
+    if transaction is None:
+        raise CommandError("ERR EXEC without MULTI")
+    session.transaction = session.watch = None
+    if transaction.has_failed:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    plans = [plan() for plan in transaction.queued]
+    steps = [step for plan in plans for step in plan.steps]
+    if watched is None:
+        return Plan(steps, partial(join_all, plans))
+    if any(step.key != watched.key for step in steps):
+        raise CommandError(f"EXECABORT {ONE_KEY}")
+    guarded = partial(_run_if_unchanged, watched.revision, steps)
+    step = Step(watched.key, guarded, (), any(step.writes for step in steps))
+    return Plan([step], partial(_join_guarded, plans))
+
+
+def _run_if_unchanged(revision: int, steps: Sequence[Step], cell: Cell, words: Words) -> Reply:
+    return run_steps(cell, steps) if cell.revision == revision else NULL_ARRAY
+
+
+def _join_guarded(plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+    (reply,) = replies
+    return join_all(plans, reply) if isinstance(reply, list) else reply
