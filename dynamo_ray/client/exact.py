@@ -314,8 +314,8 @@ class AsyncExactKeys:
     ) -> AsyncRange[bytes]:
         """Iterate over the exact keys that begin with `prefix`, in byte order.
 
-        A majority of each partition's owners must reply. A key that has just expired may still be
-        listed. The arguments have the same meaning as for `client.keys`.
+        A majority of each partition's owners must reply. Expired keys are not listed. The arguments
+        have the same meaning as for `client.keys`.
         """
         return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), False)
 

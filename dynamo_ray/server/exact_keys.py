@@ -79,6 +79,10 @@ class ExactKeyDriver:
             return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]
         return page(self.owner, requester, request)
 
+    def on_tick(self) -> None:
+        if self._has_marker:
+            self._registers.on_tick()
+
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
         return {"exact": {**self._registers.status(), "without_votes": without}}

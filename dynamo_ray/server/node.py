@@ -466,6 +466,7 @@ class NodeServer(Member):
             self._saving_view, self._next_save_at = True, now + SAVE_VIEW_EVERY_S
             self.spawn(self._persist_view())
         self.housekeeping.on_tick(now)
+        self._exact_keys.on_tick()
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         return self.housekeeping.snapshot()

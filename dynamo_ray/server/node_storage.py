@@ -67,6 +67,10 @@ class SnapshotSchedule:
     def begin(self) -> None:
         self._taken_at = runtime.monotonic()
 
+    @property
+    def is_overdue(self) -> bool:
+        return runtime.monotonic() - self._taken_at >= self._snapshot_s
+
     def is_due(self, space: DiskSpace | None, log_bytes: int, has_new_records: bool) -> bool:
         """Return whether to take a snapshot now, given the disk space and the size of the log."""
         snapshot_bytes = space.held if space is not None else 0
@@ -75,7 +79,7 @@ class SnapshotSchedule:
         if self._was_damaged:
             self._was_damaged = False
             return True
-        if has_new_records and runtime.monotonic() - self._taken_at >= self._snapshot_s:
+        if has_new_records and self.is_overdue:
             return True
         if space is not None and space.wants_snapshot:
             return True

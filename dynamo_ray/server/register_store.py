@@ -142,6 +142,12 @@ class RegisterStore:
         self._writer.waiting += records
         self._writer.write_soon()
 
+    def on_tick(self) -> None:
+        """Take the periodic snapshot even if no writes follow, to free removed keys' space."""
+        is_open = self._folder is not None
+        if is_open and self._snapshots.is_overdue and self._store.position > self._covered_to:
+            self._maybe_snapshot()
+
     def status(self) -> dict[str, Any]:
         return {
             "keys": sum(len(of) - (META_KEY in of) for of in self.maps),

@@ -19,6 +19,7 @@ from dynamo_ray.core.exact.metadata import Floor, PartitionMeta
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
 from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.exact.removal import Garbage, Remover
 from dynamo_ray.core.messages.messages import Reply
 
 BREAKS: dict[str, Callable[[Any], None]] = {}
@@ -192,29 +193,23 @@ def _(patch: Any) -> None:
 
 @breaks("a tombstone goes when all owners have it")
 def _(patch: Any) -> None:
-    def on_vote(before: Any, self: Any, current: Any, node: bytes, vote: Any, out: Any) -> None:
-        before(self, current, node, vote, out)
-        is_proposed = current.is_removal and current.step is PaxosPhase.ACCEPTING
-        if is_proposed and len(current.votes) == self.quorum < self._ring.copies:
-            self._on_quorum(current, out)
-            current.step = PaxosPhase.READING
-
-    around(patch, Proposer, "_on_vote", on_vote)
+    patch.setattr(Garbage, "owners_needed", lambda self, copies: copies // 2 + 1)
+    patch.setattr(Remover, "_owners_to_forget", 2)
 
 
 @breaks("what is forgotten leaves its promise behind")
 def _(patch: Any) -> None:
-    patch.setattr(owner, "Floor", lambda promised, id_, version: Floor(NO_BALLOT, id_, version))
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(NO_BALLOT, id_, version))
 
 
 @breaks("what is forgotten leaves its ids behind")
 def _(patch: Any) -> None:
-    patch.setattr(owner, "Floor", lambda promised, id_, version: Floor(promised, NO_ID, version))
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, NO_ID, version))
 
 
 @breaks("what is forgotten leaves its version behind")
 def _(patch: Any) -> None:
-    patch.setattr(owner, "Floor", lambda promised, id_, version: Floor(promised, id_, 0))
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, id_, 0))
 
 
 @breaks("a slot that was given has no votes here any more")

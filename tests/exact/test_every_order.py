@@ -221,6 +221,8 @@ class Node:
         if isinstance(request, Inherit):
             heir = self.owner._heirs._heirs.get(0)
             return heir is not None and heir.open_requests.get(node) is request
+        if id(request) in self.owner._remover._batches:
+            return True
         if isinstance(request, Vote):
             proposer = self.owner._proposer
             _, (one,), (step,), _ = proposer._open_requests[id(request)]
@@ -260,7 +262,7 @@ class Packer(pickle.Pickler):
     """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
 
     dispatch_table: ClassVar[Any] = {
-        ExactSweeper: lambda one: (ExactSweeper, (one._me, one._acceptor), {"ring": one.ring})
+        ExactSweeper: lambda one: (ExactSweeper, (one._me, one._acceptor, one._remover, one._ring))
     }
 
     def persistent_id(self, one: Any) -> int | None:
@@ -301,7 +303,8 @@ def frozen(one: Any) -> Any:
     if isinstance(one, set | frozenset):
         return frozenset([frozen(each) for each in one])
     names = kind.__slots__ if hasattr(kind, "__slots__") else vars(one)
-    values = [getattr(one, name) for name in names if name not in ("_open_requests", "_placed")]
+    ignored = "_open_requests", "_placed", "changed"
+    values = [getattr(one, name) for name in names if name not in ignored]
     return kind, tuple([frozen(value) for value in values if not isinstance(value, ELSEWHERE)])
 
 

@@ -217,14 +217,18 @@ def write_while_copied(s: Stage) -> None:
 @story("a receiver drops what it had of the partition")
 def old_copy(s: Stage) -> None:
     s.put(0, b"old")
+    s.holds = is_last_page
     s.move(0, to=3, by=0)
     s.go(LONG)
-    s.do(3, Kind.DELETE)
-    s.go(2 * LONG)  # all owners drop the tombstone
-    s.move(1, to=0, by=1)
+    s.only(0, 1, 2)  # the move fails, and leaves the value at n3
+    s.holds = lambda *_: False
     s.go(LONG)
-    s.only(0, 2)
-    s.get(0)
+    s.do(0, Kind.DELETE)
+    s.go(2 * LONG)  # all owners drop the tombstone
+    s.only()
+    s.go(LONG)
+    s.only(3, 2)
+    s.get(3)
 
 
 @story("who lacks votes hands over none")

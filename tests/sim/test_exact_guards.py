@@ -19,7 +19,6 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.heirs import VoteRecovery
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.network import Weather
@@ -177,8 +176,9 @@ def test_history_is_linearizable_only_with_its_guard(guard: Guard, first_seed) -
     assert found_by(guard, seed) == set()
 
 
-def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch, first_seed) -> None:
-    """With skewed clocks, all owners may try to remove a tombstone at once and block writers."""
+@pytest.mark.parametrize("seed", range(5))
+def test_concurrent_removal_of_a_key_does_not_block_writes(seed: int) -> None:
+    """With skewed clocks, all owners consider a tombstone old enough to remove at once."""
     world = replace(
         HOT,
         exact_keys=4,
@@ -187,14 +187,6 @@ def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch, f
         sync_us=60 * MS,
         weather=Weather(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
     )
-
-    def is_stuck(seed: int) -> bool:
-        found = run_seed(seed, world, (), ladder=False)
-        return [one.checker for one in found.verdicts if not one.ok] == ["exact_answers"]
-
-    with monkeypatch.context() as patch:
-        patch.setattr(ExactSweeper, "_may_try", lambda self, key, now_ms: True)
-        seed = first_seed(is_stuck)
     assert run_seed(seed, world, ()).ok
 
 

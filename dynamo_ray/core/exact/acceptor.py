@@ -24,10 +24,19 @@ from dynamo_ray.core.exact.ballots import (
     initial_lines,
     line_of,
     make_ballot,
+    split_register,
 )
-from dynamo_ray.core.exact.content import TIME, decode_content, is_punctual, lifetime_of
+from dynamo_ray.core.exact.content import (
+    TIME,
+    decode_content,
+    has_value,
+    history_of,
+    is_punctual,
+    lifetime_of,
+)
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
+    Floor,
     PartitionMeta,
     decode_meta,
     encode_held,
@@ -89,6 +98,9 @@ class Acceptor:
                 now = memory.kept(*owned, owned[0] % self._copies)
             else:
                 now = memory.given(self._me, placement.view.slots)
+                # The new owner has fsynced the registers. A replaced node deletes nothing.
+                if now is not memory and self._me not in placement.view.ends:
+                    kept += [(partition, key, None) for key in stored if key != META_KEY]
             if now is not memory:
                 kept.append(self.store(partition, now))
         return [self.registers.put(kept)] if kept else []
@@ -251,8 +263,7 @@ class Acceptor:
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
-            if self.first_seen:
-                self.first_seen.pop((partition, key), None)
+            self.stop_timing(partition, key)
             return 0
         first = self.first_seen.get((partition, key))
         if first is None or first[0] != since:
@@ -265,6 +276,32 @@ class Acceptor:
                 seen_ms = min(now_ms, TIME.unpack_from(since)[0] - self.wall_offset_ms)
             self.first_seen[partition, key] = first = since, seen_ms
         return now_ms - first[1]
+
+    def stop_timing(self, partition: int, key: bytes) -> None:
+        if self.first_seen:
+            self.first_seen.pop((partition, key), None)
+            if not self.first_seen:
+                self.first_seen.clear()  # frees the dict's table, which deletions do not shrink
+
+    def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
+        """Delete each register that holds no value and whose accepted ballot is the given one.
+
+        The partition's floor takes over the register's promise, operation ids and version number.
+        """
+        rows: list[Row] = []
+        floors: dict[int, list[tuple[bytes, bytes, int]]] = {}
+        for (partition, key), ballot in zip(places, ballots, strict=True):
+            encoded = self.registers.maps[partition].get(key)
+            if encoded is None or not self.votes_for(partition):
+                continue
+            promised, accepted, content = split_register(encoded)
+            if accepted == ballot and not has_value(content):
+                rows.append((partition, key, None))
+                floors.setdefault(partition, []).append((promised, *history_of(content)))
+        for partition, of_keys in floors.items():
+            memory, removed = self.memory(partition), Floor(*map(max, zip(*of_keys, strict=True)))
+            rows.append(self.store(partition, memory._replace(floor=memory.floor.merged(removed))))
+        return [self.registers.put(rows)] if rows else []
 
     def _vote(
         self,

@@ -75,14 +75,19 @@ def encode_register(promised: bytes, accepted: bytes, content: bytes) -> bytes:
 
 def decode_register(data: bytes) -> Register:
     """Decode a register from bytes. Raises struct.error if they are truncated."""
-    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
-    end = middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0]
-    return Register(data[LENGTH.size : middle], data[middle + LENGTH.size : end], data[end:])
+    return Register(*split_register(data))
+
+
+def split_register(data: bytes) -> tuple[bytes, bytes, bytes]:
+    """Return the fields of a register as a plain tuple, which is quicker to make."""
+    middle = 2 + LENGTH.unpack_from(data)[0]
+    end = middle + 2 + LENGTH.unpack_from(data, middle)[0]
+    return data[2:middle], data[middle + 2 : end], data[end:]
 
 
 def content_in(data: bytes) -> bytes:
-    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
-    return data[middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0] :]
+    middle = 2 + (data[0] << 8) + data[1]
+    return data[middle + 2 + (data[middle] << 8) + data[middle + 1] :]
 
 
 def accepted_in(data: bytes) -> bytes:

@@ -26,6 +26,7 @@ MIN_SUM, MAX_SUM = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 # HEAD: flags, version, lifetime in ms, id of the write that set the lifetime, greatest id no longer
 # stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
+LIFETIME = struct.Struct(">9xQ16s")  # of a HEAD
 # The flags are 0 without a value. Earlier releases test only that, and so ignore PUNCTUAL.
 HAS_VALUE, PUNCTUAL = 1, 2
 # ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
@@ -77,11 +78,6 @@ class Content(NamedTuple):
         return self.version if self.value is not None else 0
 
     @property
-    def latest(self) -> bytes:
-        starts = range(0, len(self.done), ENTRY.size)
-        return max((self.done[at : at + ID_BYTES] for at in starts), default=NO_ID)
-
-    @property
     def has_history(self) -> bool:
         """False if the version comes from the floor, because the key has no register."""
         return self.value is not None or bool(self.done)
@@ -109,12 +105,26 @@ def decode_content(data: bytes) -> Content:
     return Content(value, version, ttl_ms, since, forgotten, done, flags > HAS_VALUE)
 
 
+def has_value(content: bytes) -> bool:
+    return bool(content) and content[0] > 0
+
+
+def history_of(content: bytes) -> tuple[bytes, int]:
+    """Return the greatest operation id that an encoded content has seen, and its version."""
+    if not content:
+        return NO_ID, 0
+    _, version, _, _, latest, count = HEAD.unpack_from(content)
+    for at in range(HEAD.size, HEAD.size + count * ENTRY.size, ENTRY.size):
+        latest = max(latest, content[at : at + ID_BYTES])
+    return latest, version
+
+
 def lifetime_of(content: bytes) -> tuple[int, bytes]:
     """Return an exact key's TTL in ms (0 if none), and the id of the write that set the TTL."""
-    if not content:
+    if not content or not content[0]:
         return 0, NO_ID
-    has_value, _, ttl_ms, since, _, _ = HEAD.unpack_from(content)
-    return (ttl_ms, since) if has_value and ttl_ms else (0, NO_ID)
+    ttl_ms, since = LIFETIME.unpack_from(content)
+    return (ttl_ms, since) if ttl_ms else (0, NO_ID)
 
 
 def is_punctual(content: bytes) -> bool:
@@ -124,7 +134,20 @@ def is_punctual(content: bytes) -> bool:
 
 def is_over(ttl_ms: int, is_punctual: bool, age_ms: int) -> bool:
     """Return whether a lifetime has ended, once an owner has timed it for `age_ms`."""
-    return 0 < (ttl_ms if is_punctual else ttl_ms * MAX_DRIFT) < age_ms
+    return ttl_ms > 0 and age_ms >= lifetime_end_ms(ttl_ms, is_punctual)
+
+
+def lifetime_end_ms(ttl_ms: int, is_punctual: bool) -> int:
+    """Return the lowest age at which a lifetime has ended."""
+    return (ttl_ms if is_punctual else int(ttl_ms * MAX_DRIFT)) + 1
+
+
+def last_write_ms(content: bytes) -> int:
+    """Return the timestamp in ms of the last write to an exact key, given its encoded content."""
+    _, _, _, _, forgotten, count = HEAD.unpack_from(content)
+    if not count:
+        return int(TIME.unpack_from(forgotten)[0])
+    return int(TIME.unpack_from(content, HEAD.size + (count - 1) * ENTRY.size)[0])
 
 
 def expired(content: Content) -> Content:

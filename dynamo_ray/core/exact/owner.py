@@ -1,7 +1,7 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
-`Proposer` runs clients' operations, `Acceptor` votes, `VoteRecovery` recovers lost votes, and
-`ExactSweeper` finds expired values and old tombstones.
+`Proposer` runs clients' operations, `Acceptor` votes, and `VoteRecovery` recovers lost votes.
+`ExactSweeper` finds expired values and old tombstones, and `Remover` removes them.
 """
 
 from __future__ import annotations
@@ -11,12 +11,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import decode_register
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.heirs import VoteRecovery
-from dynamo_ray.core.exact.metadata import Floor
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
+from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
@@ -26,14 +25,12 @@ from dynamo_ray.core.messages.exact import (
     Forget,
     Forgotten,
     Inherit,
-    Kind,
     Operate,
     Vote,
 )
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
 from dynamo_ray.core.settings import Settings
 
-SWEEP_TIMEOUT_MS = 1000
 TOO_MANY_OPERATIONS = Refused(
     Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
 )
@@ -53,8 +50,9 @@ class ExactOwner:
         self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
         self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
-        self._sweep = ExactSweeper(me, self.acceptor)
-        self._sweep.ring = ring
+        self._remover = Remover(me, self.acceptor, self._proposer, ring, page_bytes)
+        self._sweep = ExactSweeper(me, self.acceptor, self._remover, ring)
+        self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
 
@@ -74,13 +72,20 @@ class ExactOwner:
         return out + self._record_founding()
 
     def on_placement(self, placement: Placement) -> list[Out]:
-        before, self._placement = self._sweep.ring, placement
+        self._placement = placement
         out: list[Out] = [*self.acceptor.on_placement(placement)]
-        if placement.ring is not before:
-            self._sweep.ring = placement.ring
+        if placement.ring is not self._ring:
+            self._ring = placement.ring
+            self._sweep.on_ring(placement.ring)
+            self._remover.on_ring(placement.ring)
             self._heirs.on_ring(placement.ring)
             out += self._proposer.on_ring(placement.ring, placement.owned(self._me))
         return self._route_local(out)
+
+    @property
+    def tracked_keys(self) -> int:
+        """The number of keys that wait for their removal."""
+        return self._sweep.tracked_keys
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._heirs.accept_loss(partitions)
@@ -101,6 +106,7 @@ class ExactOwner:
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MANY_OPERATIONS)]
+            self._sweep.on_operations(len(message.keys))
             refused = {} if no_room is None else self._refused_rows(message, no_room)
             return self._route_local(
                 self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
@@ -125,7 +131,7 @@ class ExactOwner:
         return self._route_local(effects)
 
     def has_sent(self, request: Any) -> bool:
-        return isinstance(request, Inherit | Forget) or self._proposer.has_sent(request)
+        return isinstance(request, Inherit | Forget | Vote)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         return self._route_local(self._on_reply(node, request, reply, now_ms))
@@ -152,20 +158,14 @@ class ExactOwner:
             out += self._record_founding()
         out += self._proposer.on_tick(now_ms, unreachable)
         out += self._heirs.on_tick(now_ms, unreachable)
-        expired, dead = self._sweep.on_tick(now_ms, wall_ms)
-        for partition, key in expired:
-            get = Operate([key], [partition], [Kind.GET], [None], [None], [0], [b""])
-            out += self._proposer.on_operate(None, get, now_ms + SWEEP_TIMEOUT_MS, now_ms)
-        for place in dead:
-            if unreachable.isdisjoint(self._placement.ring.owners(place[0])):
-                out += self._proposer.forget(place)
+        out += self._sweep.on_tick(now_ms, unreachable)
         return self._route_local(out)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
         self._proposer.on_reconnected(unreachable)
 
     def on_wake(self, now_ms: int) -> list[Out]:
-        return self._route_local(self._proposer.on_wake(now_ms))
+        return self._route_local([*self._proposer.on_wake(now_ms), *self._sweep.on_wake(now_ms)])
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -180,29 +180,16 @@ class ExactOwner:
         return self._forget(to, message)
 
     def _forget(self, to: Any, message: Forget) -> list[Out]:
-        rows: list[tuple[int, bytes, bytes | None]] = []
-        for key, partition, ballot in zip(
-            message.keys, message.partitions, message.ballots, strict=True
-        ):
-            encoded = self.registers.maps[partition].get(key)
-            if encoded is None or not self.acceptor.votes_for(partition):
-                continue
-            promised, accepted, content = decode_register(encoded)
-            held = decode_content(content)
-            if accepted == ballot and held.value is None:
-                memory = self.acceptor.memory(partition)
-                removed = Floor(promised, max(held.forgotten, held.latest), held.version)
-                memory = memory._replace(floor=memory.floor.merged(removed))
-                rows += [(partition, key, None), self.acceptor.store(partition, memory)]
-        out: list[Out] = [self.registers.put(rows)] if rows else []
+        places = zip(message.partitions, message.keys, strict=True)
+        out = self.acceptor.forget(places, message.ballots)
         return [*out, *self.registers.reply_after_all(to, Forgotten())]
 
     def _on_reply(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         if isinstance(request, Inherit):
             return self._heirs.on_peer(node, request, reply, now_ms)
-        if isinstance(request, Forget) or not self._proposer.has_sent(request):
-            return []
-        return [*self._proposer.on_peer(node, request, reply, now_ms)]
+        if self._proposer.has_sent(request):
+            return [*self._proposer.on_peer(node, request, reply, now_ms)]
+        return self._remover.on_peer(node, request, reply)
 
     def _route_local(self, effects: Iterable[Any]) -> list[Out]:
         """Process the node's messages to itself, and return the remaining effects."""
@@ -216,6 +203,6 @@ class ExactOwner:
             elif isinstance(effect, Reply) and isinstance(effect.to, LocalCaller):
                 request, now_ms = effect.to.request, self._proposer.now_ms
                 waiting.extend(self._on_reply(self._me, request, effect.message, now_ms))
-            elif not (isinstance(effect, Reply) and effect.to is None):
+            else:
                 out.append(effect)
         return out

@@ -27,7 +27,7 @@ from dynamo_ray.core.exact.metadata import EMPTY_FLOOR, decode_floor
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import Forget, KeyVote, Operate, Vote, Voted
+from dynamo_ray.core.messages.exact import KeyVote, Operate, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply, Send, Wake
 
 MAX_BATCH = 256  # the most operations in one round; the content must remember all of them
@@ -56,7 +56,6 @@ class PaxosRound:
         "began_ms",
         "content",
         "following",
-        "is_removal",
         "lines",
         "lost",
         "own_accepted",
@@ -81,8 +80,6 @@ class PaxosRound:
         self.lines = b""
         self.content = Content()
         self.applied: list[PendingOperation] = []
-        self.is_removal = not waiting
-        """True if the round removes a tombstone, rather than running clients' operations."""
 
     def begin_step(self, step: PaxosPhase, lines: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
@@ -211,18 +208,29 @@ class Proposer:
             self._resume(self._rounds[place], out)
         return out + self._flush()
 
-    def forget(self, place: KeyRef) -> list[Effect]:
-        if place in self._rounds:
-            return []
-        self._rounds[place] = current = PaxosRound(place, [], 0)
-        self._prepare_again(current)
-        return self._flush()
+    def is_running(self, place: KeyRef) -> bool:
+        return place in self._rounds
+
+    def take_prepared(self, place: KeyRef, accepted: bytes, lines: bytes) -> bytes:
+        """Return the ballot that a majority has promised for the key's next change, or NO_BALLOT.
+
+        `accepted` is the ballot in this node's register. A ballot is returned only once.
+        """
+        following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
+        return following if after == accepted and has_lines(following, lines) else NO_BALLOT
+
+    def next_ballot(self, lines: bytes) -> bytes:
+        self._number += 1
+        return make_ballot(lines, self._number, self._me)
+
+    def on_promised(self, ballot: bytes) -> None:
+        """Make sure that later ballots exceed one that an owner has promised."""
+        self._number = max(self._number, ballot_counter(ballot))
 
     def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:
-        queue, current = self._queues.get(place), self._rounds.get(place)
-        if not queue or (current is not None and not current.is_removal):
+        queue = self._queues.get(place)
+        if not queue or place in self._rounds:
             return
-        self._rounds.pop(place, None)  # abandons a round that only removes a tombstone
         self._expire(queue, out)
         reachable = self._ring.copies
         if self._unreachable:
@@ -243,13 +251,10 @@ class Proposer:
         current.own_accepted, current.own_content = register.accepted, register.content
         held = decode_content(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
-        following, accepted = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._apply_batch(current, _after_expiry(held, age_ms), age_ms) == held:
             current.begin_step(PaxosPhase.READING, lines, NO_BALLOT, self.now_ms)
             self._outbox.append(current)
-            if following:
-                self._prepared[place] = following, accepted
-        elif following and accepted == register.accepted and has_lines(following, lines):
+        elif following := self.take_prepared(place, register.accepted, lines):
             self._accept(current, lines, following)
         else:
             self._prepare(current, lines)
@@ -262,12 +267,9 @@ class Proposer:
         if not current.waiting:
             del self._rounds[place]
             return
-        self._prepare_again(current)
-
-    def _prepare_again(self, current: PaxosRound) -> None:
-        register = self._acceptor.register(*current.place)
+        register = self._acceptor.register(*place)
         current.own_accepted, current.own_content = register.accepted, register.content
-        self._prepare(current, self._acceptor.memory(current.place[0]).lines)
+        self._prepare(current, self._acceptor.memory(place[0]).lines)
 
     def _on_vote(
         self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
@@ -280,13 +282,12 @@ class Proposer:
             # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
             if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
                 current.without_votes.add(node)
-            self._number = max(self._number, ballot_counter(vote.promised))
+            self.on_promised(vote.promised)
             current.refused.add(node)
         else:
             current.votes[node] = vote
             current.lost.discard(node)
-            needs_all = current.is_removal and current.step is PaxosPhase.ACCEPTING
-            if len(current.votes) == (self._ring.copies if needs_all else self.quorum):
+            if len(current.votes) == self.quorum:
                 self._on_quorum(current, out)
             return
         self._check_refusals(current, out)
@@ -303,15 +304,12 @@ class Proposer:
             self._on_refused(current, out)
 
     def _on_quorum(self, current: PaxosRound, out: list[Effect]) -> None:
-        if current.is_removal:
-            self._forget(current, out)
-            return
         if current.step is PaxosPhase.ACCEPTING:
             self._on_accepted(current, out)
             return
         votes = list(current.votes.values())
         is_settled = len({vote.accepted for vote in votes}) == 1
-        held, age_ms = _latest(votes, current.own_content)
+        held, age_ms = latest_content(votes, current.own_content)
         self._expire(current.waiting, out)
         after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
         if not current.waiting or (after == held and is_settled):
@@ -324,28 +322,13 @@ class Proposer:
             current.content = after
             self._accept(current, current.lines, current.ballot)
 
-    def _forget(self, current: PaxosRound, out: list[Effect]) -> None:
-        votes = list(current.votes.values())
-        if current.step is PaxosPhase.ACCEPTING:
-            del self._rounds[current.place]
-            partition, key = current.place
-            message = Forget([key], [partition], [current.ballot])
-            out += [Send(owner, message) for owner in self._ring.owners(partition)]
-            return
-        content, _ = _latest(votes, current.own_content)
-        if content.value is None and any(vote.accepted for vote in votes):
-            current.content = content
-            self._accept(current, current.lines, current.ballot)
-        else:
-            del self._rounds[current.place]
-
     def _prepare(self, current: PaxosRound, lines: bytes) -> None:
-        current.begin_step(PaxosPhase.PREPARING, lines, self._next_ballot(lines), self.now_ms)
+        current.begin_step(PaxosPhase.PREPARING, lines, self.next_ballot(lines), self.now_ms)
         self._outbox.append(current)
 
     def _accept(self, current: PaxosRound, lines: bytes, ballot: bytes) -> None:
         current.begin_step(PaxosPhase.ACCEPTING, lines, ballot, self.now_ms)
-        current.following = self._next_ballot(lines)
+        current.following = self.next_ballot(lines)
         for one in current.applied:
             one.is_proposed = True
         self._outbox.append(current)
@@ -367,7 +350,7 @@ class Proposer:
                 self._answer(one, out)
         if current.waiting:
             self._pause(current, out)
-        else:  # a tombstone removal, or all operations have failed
+        else:  # all operations have failed
             del self._rounds[current.place]
             self._begin_next(current.place, out)
 
@@ -399,10 +382,6 @@ class Proposer:
             current.results.append((one, answer, left_ms))
         current.content = pruned(content) if current.applied else content
         return current.content
-
-    def _next_ballot(self, lines: bytes) -> bytes:
-        self._number += 1
-        return make_ballot(lines, self._number, self._me)
 
     def _merge_lines(self, partition: int, lines: bytes) -> list[Any]:
         rows = self._acceptor.merge_lines(partition, lines)
@@ -454,7 +433,7 @@ class Proposer:
         return [Send(owner, vote) for owner in owners]
 
 
-def _latest(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
+def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
     """Return the newest content in `votes`, and how many ms of its lifetime (TTL) have passed.
 
     A vote omits its content if that equals the proposer's `own_content`.

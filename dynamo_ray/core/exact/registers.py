@@ -37,6 +37,8 @@ class Registers:
         self.maps = maps
         self.mark: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
+        self.changed: dict[KeyRef, None] = {}
+        """The registers that the sweeper must look at again, as an ordered set."""
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
         self._is_torn = False
@@ -51,9 +53,9 @@ class Registers:
         before: list[tuple[KeyRef, bytes | None]] = []
         partitions, keys, states = list[int](), list[bytes](), list[bytes | None]()
         for partition, key, register in rows:
-            stored = self.maps[partition]
-            before.append(((partition, key), stored.get(key)))
-            self.pending[partition, key] = self._position
+            stored, ref = self.maps[partition], (partition, key)
+            before.append((ref, stored.get(key)))
+            self.pending[ref], self.changed[ref] = self._position, None
             if partition in self._watched:
                 self._watched[partition][key] = None
             if register is None:
@@ -77,9 +79,13 @@ class Registers:
         # still in the log: a restart could then revive an accept with a lower ballot.
         if ref in self.pending or self._is_torn:
             return False
-        self.maps[partition][key] = register
+        self.maps[partition][key], self.changed[ref] = register, None
         self.mark((partition,), (key,))
         return True
+
+    def take_changed(self) -> dict[KeyRef, None]:
+        changed, self.changed = self.changed, {}
+        return changed
 
     def watch(self, partition: int) -> dict[bytes, None]:
         """Start to track which exact keys of a partition must still be sent to a move's receiver.
@@ -138,7 +144,7 @@ class Registers:
         while self._queue:
             _, changed = self._queue.pop()
             for (partition, key), before in reversed(changed):
-                touched[partition] = None
+                touched[partition] = self.changed[partition, key] = None
                 if partition in self._watched:
                     self._watched[partition][key] = None
                 if before is None:

@@ -1,89 +1,215 @@
-"""Finds expired values and old tombstones of exact keys, so that they can be removed.
+"""Decides when to remove what exact keys leave behind: expired values, tombstones and promises.
 
-At each tick a node checks a few of its exact keys. An expired value is replaced with a tombstone. A
-tombstone is removed once the writes before it can no longer be retried.
+    changed register ──► index by due time ──► queue of its partition ──► `Remover`
+    (or one found at startup, or after a move)
 
-The partition's first owner does this work. The other owners wait longer before they do the same, in
-case the first one lacks the key or has failed.
+An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
+no longer be retried. A value without a lifetime is in no index, and costs nothing.
+
+The partition's first reachable owner does this work. The other owners wait longer before they do
+the same, in case the first one lacks the key or has failed.
+
+The work is done in short steps. Their size grows with the number of clients' operations, so that
+removal keeps up with writes however busy the node is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from zlib import crc32
+from collections.abc import Iterable
+from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import (
-    ENTRY,
-    HEAD,
     ID_RETENTION_MS,
-    TIME,
-    is_over,
+    has_value,
     is_punctual,
+    last_write_ms,
+    lifetime_end_ms,
     lifetime_of,
 )
+from dynamo_ray.core.exact.due_index import DueIndex
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.removal import Garbage, Remover
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.messages import Wake
 
-KEYS_PER_TICK = 50
-PARTITIONS_PER_TICK = 64
-MAX_PER_TICK = 20
-RETRY_TICKS = 16  # the average number of ticks between two attempts of any owner but the first
+# Per step, at least this many keys of each kind are removed, and this many are looked at.
+REMOVALS_PER_STEP, CHECKS_PER_STEP = 128, 1024
+REMOVALS_PER_OPERATION = 2
+PAUSE_MS, EARLY_MS = 10, 2  # between steps; how early a timer may fire
+FIRST_BACKOFF_SHARE = 64  # the pause after a failure doubles from this share of ID_RETENTION_MS
+NEVER = None, 0, 0
+QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
 class ExactSweeper:
-    def __init__(self, me: bytes, acceptor: Acceptor) -> None:
+    def __init__(self, me: bytes, acceptor: Acceptor, remover: Remover, ring: Ring) -> None:
         self._me = me
         self._acceptor = acceptor
-        self._keys = self._walk()
-        self.ring: Ring | None = None
+        self._remover = remover
+        self._ring = ring
+        self._unreachable: frozenset[bytes] = frozenset()
+        self._ranks: dict[int, int | None] = {}
+        self._index = DueIndex()
+        self._queues: dict[QueueId, dict[bytes, None]] = {}
+        self._backoffs: dict[QueueId, tuple[int, int]] = {}  # the end and length of the last pause
+        self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
+        """The partitions whose registers must still be indexed."""
+        self._walking: tuple[int, list[bytes]] = 0, []
+        self._operations = 0
+        self._wake_ms: int | None = None
+        self._now_ms = 0
 
-    def on_tick(self, now_ms: int, wall_ms: int) -> tuple[list[KeyRef], list[KeyRef]]:
-        """Return the keys whose values have expired, and those whose tombstones may be removed."""
-        expired, tombstones = list[KeyRef](), list[KeyRef]()
-        for _ in range(KEYS_PER_TICK):
-            place = next(self._keys)
-            if place is None or self.ring is None or len(expired) + len(tombstones) >= MAX_PER_TICK:
-                break
-            encoded = self._acceptor.registers.maps[place[0]].get(place[1])
-            content = content_in(encoded) if encoded else b""
-            ttl_ms, _ = lifetime_of(content)
-            if not content or (content[0] and not ttl_ms):
-                continue  # nearly all keys
-            owners = self.ring.owners(place[0])
-            if self._me not in owners:
+    @property
+    def tracked_keys(self) -> int:
+        return len(self._index) + sum(map(len, self._queues.values()))
+
+    def on_operations(self, count: int) -> None:
+        self._operations += count
+
+    def on_ring(self, ring: Ring) -> None:
+        before, self._ring = self._ring, ring
+        self._ranks.clear()
+        for partition in range(ring.partitions):
+            if self._me in ring.owners(partition) and self._me not in before.owners(partition):
+                self._unseen.add(partition)
+
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:
+        if unreachable != self._unreachable:
+            self._unreachable = unreachable
+            self._ranks.clear()
+        return self._step(now_ms)
+
+    def on_wake(self, now_ms: int) -> list[Any]:
+        is_due = self._wake_ms is not None and now_ms + EARLY_MS >= self._wake_ms
+        return self._step(now_ms) if is_due else []
+
+    def _step(self, now_ms: int) -> list[Any]:
+        self._now_ms = now_ms
+        wall_ms = now_ms + (self._acceptor.wall_offset_ms or 0)
+        self._remover.old_before_ms = wall_ms - ID_RETENTION_MS
+        extra, self._operations = REMOVALS_PER_OPERATION * self._operations, 0
+        self._back_off()
+        self._schedule(self._acceptor.registers.take_changed())
+        self._schedule(self._walk())
+        max_checks = CHECKS_PER_STEP + 2 * extra
+        due = self._index.pop_due(now_ms, max_checks)
+        self._enqueue(due)
+        has_more = len(due) == max_checks or bool(self._unseen or self._walking[1])
+        out: list[Any] = []
+        for kind in Garbage if self._queues else ():
+            most = REMOVALS_PER_STEP + extra
+            if places := self._dequeue(kind, min(most, self._remover.room_for(kind))):
+                out += self._remover.remove(kind, places, self._unreachable, now_ms)
+                has_more |= len(places) == most
+        self._wake_ms = now_ms + PAUSE_MS if has_more else None
+        return [*out, Wake(PAUSE_MS)] if has_more else out
+
+    def _walk(self) -> list[KeyRef]:
+        """Return some more keys of the partitions that are not indexed yet."""
+        places: list[KeyRef] = []
+        while len(places) < CHECKS_PER_STEP and (self._walking[1] or self._unseen):
+            if not self._walking[1]:
+                partition = self._unseen.pop()
+                self._walking = partition, list(self._acceptor.registers.maps[partition])
+            partition, keys = self._walking
+            places += [(partition, key) for key in keys[-CHECKS_PER_STEP:]]
+            del keys[-CHECKS_PER_STEP:]
+        return places
+
+    def _schedule(self, places: Iterable[KeyRef]) -> None:
+        index, now_ms = self._index, self._now_ms
+        for partition, key in places:
+            kind, wait_ms, later_ms = self._examine(partition, key)
+            if kind is None:
+                index.discard(partition, key)
+            else:
+                # An owner's turn counts from now at the earliest. Otherwise all owners would begin
+                # at once after a restart, or if their system clocks are skewed.
+                index.add(partition, key, now_ms + max(0, wait_ms) + later_ms, now_ms)
+
+    def _enqueue(self, places: Iterable[KeyRef]) -> None:
+        now_ms = self._now_ms
+        for partition, key in places:
+            kind, wait_ms, later_ms = self._examine(partition, key)
+            if kind is None:
                 continue
-            later_ms = owners.index(self._me) * ID_RETENTION_MS
-            age_ms = self._acceptor.age_ms(*place, content, now_ms)
-            if is_over(ttl_ms, is_punctual(content), age_ms - later_ms):
-                expired.append(place)
-            elif not content[0] and last_write_ms(content) < wall_ms - ID_RETENTION_MS - later_ms:
-                if not later_ms or self._may_try(place[1], now_ms):
-                    tombstones.append(place)
-        return expired, tombstones
+            if wait_ms + later_ms > 0:
+                self._index.add(partition, key, now_ms + wait_ms + later_ms, now_ms)
+            else:
+                self._queues.setdefault((partition, kind), {})[key] = None
 
-    def _may_try(self, key: bytes, now_ms: int) -> bool:
-        # With skewed system clocks, all owners may want to remove a tombstone at once. If they all
-        # tried at every tick, their ballots would block each other and clients' writes.
-        return crc32(self._me + key + now_ms.to_bytes(8, "big")) % RETRY_TICKS == 0
+    def _examine(self, partition: int, key: bytes) -> tuple[Garbage | None, int, int]:
+        """Return what kind of garbage a register will become, or None, and two delays in ms.
 
-    def _walk(self) -> Iterator[KeyRef | None]:
-        maps = self._acceptor.registers.maps
-        while True:
-            for start in range(0, len(maps), PARTITIONS_PER_TICK):
-                some = range(start, min(start + PARTITIONS_PER_TICK, len(maps)))
-                for partition in [one for one in some if len(maps[one]) > 1]:
-                    ring, stored = self.ring, maps[partition]
-                    if ring is not None and self._me in ring.owners(partition):
-                        for key in [key for key in stored if key != META_KEY]:
-                            yield partition, key
-                yield None
+        The first is the time until it is garbage, which may be negative. The second is how much
+        longer this node leaves it to others.
+        """
+        acceptor = self._acceptor
+        register = acceptor.registers.maps[partition].get(key) if key != META_KEY else None
+        if register is None:
+            acceptor.stop_timing(partition, key)
+            return NEVER
+        content = content_in(register)
+        ttl_ms, _ = lifetime_of(content)
+        if not ttl_ms:
+            acceptor.stop_timing(partition, key)
+            if has_value(content):
+                return NEVER
+        rank = self._rank(partition)
+        if rank is None:
+            return NEVER
+        if not content:  # due a while after its last change, when its proposer has given up
+            return Garbage.PROMISE, -ID_RETENTION_MS, ID_RETENTION_MS
+        if ttl_ms:
+            age_ms = acceptor.age_ms(partition, key, content, self._now_ms)
+            wait_ms = lifetime_end_ms(ttl_ms, is_punctual(content)) - age_ms
+            return Garbage.EXPIRED, wait_ms, rank * ID_RETENTION_MS
+        wait_ms = last_write_ms(content) + 1 - self._remover.old_before_ms
+        return Garbage.TOMBSTONE, wait_ms, rank * ID_RETENTION_MS
 
+    def _rank(self, partition: int) -> int | None:
+        """Return how many reachable owners come before this node, or None if it is no owner."""
+        if partition not in self._ranks:
+            owners = self._ring.owners(partition)
+            up = [node for node in owners if node == self._me or node not in self._unreachable]
+            self._ranks[partition] = up.index(self._me) if self._me in up else None
+        return self._ranks[partition]
 
-def last_write_ms(content: bytes) -> int:
-    """Return the timestamp in ms of the last write to an exact key, given its encoded content."""
-    *_, forgotten, count = HEAD.unpack_from(content)
-    done = content[HEAD.size + (count - 1) * ENTRY.size :] if count else forgotten
-    return int(TIME.unpack_from(done)[0])
+    def _dequeue(self, kind: Garbage, most: int) -> list[KeyRef]:
+        """Take up to `most` keys from the queues whose removal can succeed now."""
+        places: list[KeyRef] = []
+        for id_ in [id_ for id_ in self._queues if id_[1] is kind]:
+            if len(places) >= most:
+                break
+            partition = id_[0]
+            if self._rank(partition) is None:
+                del self._queues[id_]
+            elif self._may_try(id_):
+                keys = self._queues.pop(id_)
+                count = min(len(keys), most - len(places))
+                places += [(partition, keys.popitem()[0]) for _ in range(count)]
+                if keys:
+                    self._queues[id_] = keys  # at the end, so that partitions take turns
+        return places
+
+    def _may_try(self, id_: QueueId) -> bool:
+        partition, kind = id_
+        if id_ in self._backoffs and self._now_ms < self._backoffs[id_][0]:
+            return False
+        away = self._unreachable.intersection(self._ring.owners(partition))
+        has_owners = self._ring.copies - len(away) >= kind.owners_needed(self._ring.copies)
+        return has_owners and self._acceptor.votes_for(partition)
+
+    def _back_off(self) -> None:
+        """Pause the queues whose keys could not be removed, longer after each failure in a row."""
+        for id_, has_failed in self._remover.take_outcomes().items():
+            until_ms, pause_ms = self._backoffs.get(id_, (0, 0))
+            if not has_failed:
+                self._backoffs.pop(id_, None)
+            elif until_ms <= self._now_ms:
+                least_ms = ID_RETENTION_MS // FIRST_BACKOFF_SHARE
+                pause_ms = min(max(2 * pause_ms, least_ms), ID_RETENTION_MS)
+                self._backoffs[id_] = self._now_ms + pause_ms, pause_ms

@@ -14,9 +14,10 @@ from __future__ import annotations
 from heapq import nsmallest
 from typing import Any
 
-from dynamo_ray.core.exact.ballots import LENGTH, LINE_BYTES
-from dynamo_ray.core.exact.content import ENTRY, HEAD
+from dynamo_ray.core.exact.ballots import LENGTH, LINE_BYTES, content_in
+from dynamo_ray.core.exact.content import ENTRY, HEAD, is_over, is_punctual, lifetime_of
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.core.messages.summaries import KeySummary
 from dynamo_ray.core.messages.upkeep import Copied, Copy
@@ -35,6 +36,19 @@ def page(owner: ExactOwner, to: Any, request: Copy) -> list[Reply]:
 def has_all_votes(owner: ExactOwner, partition: int) -> bool:
     slot, memory = owner.acceptor.slot_of(partition), owner.acceptor.memory(partition)
     return slot is not None and memory.holds(*slot, slot[0] % (len(memory.lines) // LINE_BYTES))
+
+
+def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> KeySummary:
+    """Return a register's summary, in which a value whose lifetime has ended counts as absent."""
+    summary = summary_of(register)
+    if summary.version:
+        content = content_in(register)
+        if ttl_ms := lifetime_of(content)[0]:
+            partition = partition_of(key, len(owner.registers.maps))
+            age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
+            if is_over(ttl_ms, is_punctual(content), age_ms):
+                return KeySummary(summary.ballot, 0, 0)
+    return summary
 
 
 def summary_of(register: bytes) -> KeySummary:

@@ -16,7 +16,7 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.messages import Reply, Wake
 from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
-from dynamo_ray.core.node.exact_pages import has_all_votes, summary_of
+from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.replica import Replica
 
@@ -41,7 +41,7 @@ class RangeQueries:
 
     def on_request(self, to: Any, message: Range, now_ms: int) -> Sequence[Any]:
         if self._indexes[message.exact].build_step():
-            return self._answer(to, message)
+            return self._answer(to, message, now_ms)
         self._waiting.append((to, message))
         return self._wake(now_ms)
 
@@ -53,7 +53,9 @@ class RangeQueries:
         if message is not None and not self._indexes[message.exact].build_step():
             return self._wake(now_ms)
         self._waiting.popleft()
-        answers = [Reply(to, OTHER_EPOCH)] if message is None else self._answer(to, message)
+        answers: Sequence[Reply] = [Reply(to, OTHER_EPOCH)]
+        if message is not None:
+            answers = self._answer(to, message, now_ms)
         return [*answers, *self._wake(now_ms)] if self._waiting else answers
 
     def on_ring(self) -> None:
@@ -79,7 +81,7 @@ class RangeQueries:
         exact, owned = self._exact, self._replica.owned
         return frozenset(p for p in owned if exact is None or not has_all_votes(exact, p))
 
-    def _answer(self, to: Any, message: Range) -> Sequence[Reply]:
+    def _answer(self, to: Any, message: Range, now_ms: int) -> Sequence[Reply]:
         replica, exact, most = self._replica, self._exact, min(message.most, MAX_KEYS)
         keys, states = self._indexes[message.exact].ranged(message.prefix, message.after, most)
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
@@ -90,7 +92,8 @@ class RangeQueries:
             return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.pending_at(keys))]
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
-        marks = [summary_of(register).to_bytes() for register in states]
+        rows = zip(keys, states, strict=True)
+        marks = [live_summary_of(exact, key, one, now_ms).to_bytes() for key, one in rows]
         return exact.registers.reply_after_all(to, Ranged(keys, marks, is_last, doubted))
 
 

@@ -140,7 +140,8 @@ class PrefixListing:
 
 
 def _later(one: bytes, other: bytes) -> bytes:
-    return max(one, other, key=lambda mark: summary_from(mark).ballot)
+    # As in a get, a value has expired once any owner that holds it says so.
+    return max(one, other, key=lambda mark: (summary_from(mark).ballot, not _exists(mark)))
 
 
 def _exists(mark: bytes) -> bool:

@@ -1,0 +1,68 @@
+"""An index of exact keys by the time at which each needs attention (a hierarchical timer wheel).
+
+A key has at most one entry, so the index never outgrows the registers. Times are grouped into
+buckets, which are wider the further away they are. A key in a wide bucket comes up early, and the
+caller then adds it again.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from dynamo_ray.core.exact.registers import KeyRef
+
+BUCKET_MS = 256
+NEAR_MS = 512 * BUCKET_MS  # buckets that are closer than this have the minimum width
+
+
+class DueIndex:
+    def __init__(self) -> None:
+        # These dicts hold only bytes and ints, so the garbage collector never traverses them.
+        self._bucket_of: dict[int, dict[bytes, int]] = defaultdict(dict)  # by partition and key
+        self._buckets: dict[int, dict[bytes, int]] = defaultdict(dict)  # each key's partition
+        self._first = 0  # no bucket is earlier
+
+    def __len__(self) -> int:
+        return sum(map(len, self._bucket_of.values()))
+
+    def add(self, partition: int, key: bytes, due_ms: int, now_ms: int) -> None:
+        """Add a key, or change the time at which it is due."""
+        bucket = -(-due_ms // BUCKET_MS)
+        if due_ms - now_ms >= NEAR_MS:
+            coarse = ((due_ms - now_ms) // NEAR_MS).bit_length()
+            bucket = bucket >> coarse << coarse
+        self.discard(partition, key)
+        self._bucket_of[partition][key] = bucket
+        self._buckets[bucket][key] = partition
+        if bucket < self._first:
+            self._first = bucket
+
+    def discard(self, partition: int, key: bytes) -> None:
+        bucket_of = self._bucket_of.get(partition)
+        if bucket_of is None or (bucket := bucket_of.pop(key, None)) is None:
+            return
+        keys = self._buckets[bucket]
+        del keys[key]
+        if not keys:
+            del self._buckets[bucket]
+        if not bucket_of:
+            del self._bucket_of[partition]
+
+    def pop_due(self, now_ms: int, most: int) -> list[KeyRef]:
+        """Remove and return up to `most` keys whose bucket has come up, earliest bucket first."""
+        due: list[KeyRef] = []
+        while self._buckets and self._first * BUCKET_MS <= now_ms and len(due) < most:
+            keys = self._buckets.get(self._first)
+            if keys is None:
+                self._first = min(self._buckets)
+                continue
+            for _ in range(min(len(keys), most - len(due))):
+                key, partition = keys.popitem()
+                due.append((partition, key))
+                bucket_of = self._bucket_of[partition]
+                del bucket_of[key]
+                if not bucket_of:
+                    del self._bucket_of[partition]
+            if not keys:
+                del self._buckets[self._first]
+        return due

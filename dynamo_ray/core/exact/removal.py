@@ -1,0 +1,276 @@
+"""Removes expired values and tombstones of exact keys, with Paxos rounds for whole batches of keys.
+
+    expired value ──► prepare ──► accept a tombstone (a majority) ┄┄► Forget, if all owners have
+                         ▲        (no prepare if the proposer has       accepted it and it is old
+                         │         a promise left from the write)
+    old tombstone ──► read ┴ the owners differ
+                         └── all have accepted it under the same ballot ──► Forget
+
+If another owner has a later value, the round writes that back, so that this node's register is
+up to date and does not come up again. Nothing is retried here: every key goes back to the sweeper.
+Clients' operations do not wait for these rounds, and win because their ballots are later.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from typing import Any
+
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.ballots import NO_BALLOT
+from dynamo_ray.core.exact.content import decode_content, expired, has_value, last_write_ms
+from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer, latest_content
+from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.exact import Forget, Vote, Voted
+from dynamo_ray.core.messages.messages import Code, Refused, Send
+
+MAX_IN_FLIGHT = 4096  # keys of each kind
+
+
+class Garbage(IntEnum):
+    EXPIRED = 1
+    TOMBSTONE = 2
+    PROMISE = 3
+    """A register that holds only a promise, because no accept followed the prepare."""
+
+    def owners_needed(self, copies: int) -> int:
+        if self is Garbage.PROMISE:
+            return 1
+        return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
+
+
+# A key in a round: its place, lines, the ballot to send, this node's accepted ballot, and a
+# content. That is the one to accept, or in the steps before, this node's own.
+Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
+
+
+class Batch:
+    """One step of the rounds of several keys that have the same owners."""
+
+    def __init__(
+        self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]
+    ) -> None:
+        self.kind, self.step, self.nodes, self.items = kind, step, nodes, items
+        places, lines, ballots, accepted, held = map(list, zip(*items, strict=True))
+        partitions, keys = map(list, zip(*places, strict=True))
+        sent = held if step is PaxosPhase.ACCEPTING else [None] * len(items)
+        self.request = Vote(keys, partitions, lines, ballots, sent, [b""] * len(items), accepted)
+        self.waits_for = set(nodes)
+        self.replies: dict[bytes, Voted] = {}
+        self.is_decided = False
+
+    @property
+    def may_split(self) -> bool:
+        is_open = not self.is_decided and self.step is not PaxosPhase.ACCEPTING
+        return is_open and len(self.items) > 1
+
+    def granted(self, me: bytes, needed: int) -> list[int]:
+        """Return the rows that at least `needed` owners have granted, among them the node `me`."""
+        # This node's vote is needed, because it may be the only one that has timed the lifetime,
+        # and because the key comes up again until its own register changes.
+        if me not in self.replies or len(self.replies) < needed:
+            return []
+        own = self.replies[me].done
+        counts = map(sum, zip(*[reply.done for reply in self.replies.values()], strict=True))
+        return [row for row, count in enumerate(counts) if count >= needed and own[row]]
+
+
+class Remover:
+    def __init__(
+        self, me: bytes, acceptor: Acceptor, proposer: Proposer, ring: Ring, page_bytes: int
+    ) -> None:
+        self._me = me
+        self._acceptor = acceptor
+        self._proposer = proposer
+        self._ring = ring
+        self._page_bytes = page_bytes
+        self._batches: dict[int, Batch] = {}  # by the id of the request
+        self._running: set[KeyRef] = set()
+        self._in_flight: Counter[Garbage] = Counter()
+        self._outcomes: dict[tuple[int, Garbage], bool] = {}
+        self.old_before_ms = 0
+        """A tombstone may be removed if the key's last write was before this wall time."""
+
+    def room_for(self, kind: Garbage) -> int:
+        return MAX_IN_FLIGHT - self._in_flight[kind]
+
+    def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
+        """Return, for each partition and kind whose rounds have ended, whether all have failed."""
+        outcomes, self._outcomes = self._outcomes, {}
+        return outcomes
+
+    def on_ring(self, ring: Ring) -> None:
+        """Abandon all rounds, because their keys may no longer have the same owners."""
+        self._ring = ring
+        self._acceptor.registers.changed.update(dict.fromkeys(sorted(self._running)))
+        self._batches.clear()
+        self._running.clear()
+        self._in_flight.clear()
+
+    def remove(
+        self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
+    ) -> list[Any]:
+        """Begin to remove these keys, except those that are no longer garbage of this kind."""
+        if kind is Garbage.PROMISE:  # the floor takes a promise over, so no other owner is needed
+            return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
+        by_partition: dict[int, list[KeyRef]] = {}
+        for place in places:
+            if self._proposer.is_running(place):
+                self._acceptor.registers.changed[place] = None
+            elif place not in self._running:
+                by_partition.setdefault(place[0], []).append(place)
+        groups: dict[tuple[tuple[bytes, ...], PaxosPhase], list[Item]] = {}
+        for partition, of_partition in by_partition.items():
+            owners = self._ring.owners(partition)
+            for step, items in self._first_steps(kind, partition, of_partition, now_ms):
+                groups.setdefault((owners, step), []).extend(items)
+        out: list[Any] = []
+        for (owners, step), items in groups.items():
+            self._running.update([item[0] for item in items])
+            self._in_flight[kind] += len(items)
+            nodes = [node for node in owners if node == self._me or node not in unreachable]
+            out += self._send(kind, step, nodes, items)
+        return out
+
+    def on_peer(self, node: bytes, request: Any, reply: Any) -> list[Any]:
+        batch = self._batches.get(id(request))
+        if batch is None:
+            return []
+        batch.waits_for.discard(node)
+        if not batch.waits_for:
+            del self._batches[id(request)]
+        if isinstance(reply, Voted) and len(reply.done) == len(batch.items):
+            batch.replies[node] = reply
+            self._proposer.on_promised(max(reply.promised))
+        elif _is_too_long(reply) and batch.may_split:
+            return self._split(batch)
+        out = [] if batch.is_decided else self._decide(batch)
+        if batch.step is PaxosPhase.ACCEPTING and not batch.waits_for:
+            items = [batch.items[row] for row in batch.granted(self._me, self._owners_to_forget)]
+            old = [(place, ballot) for place, _, ballot, _, held in items if self._is_old(held)]
+            out += self._forget(batch, old)
+        return out
+
+    @property
+    def _owners_to_forget(self) -> int:
+        # An owner that missed the tombstone could bring the value back.
+        return self._ring.copies
+
+    def _first_steps(
+        self, kind: Garbage, partition: int, places: list[KeyRef], now_ms: int
+    ) -> list[tuple[PaxosPhase, list[Item]]]:
+        acceptor, proposer = self._acceptor, self._proposer
+        lines = acceptor.memory(partition).lines
+        reads, prepares, accepts = list[Item](), list[Item](), list[Item]()
+        ballot = proposer.next_ballot(lines) if kind is Garbage.EXPIRED else NO_BALLOT
+        for place in places:
+            _, accepted, content = acceptor.register(*place)
+            if kind is Garbage.TOMBSTONE and self._is_old(content):
+                proposer.take_prepared(place, accepted, lines)
+                reads.append((place, lines, NO_BALLOT, accepted, content))
+                continue
+            held, age_ms = decode_content(content), acceptor.age_ms(*place, content, now_ms)
+            if kind is Garbage.TOMBSTONE or not held.is_expired(age_ms):
+                acceptor.registers.changed[place] = None
+            elif prepared := proposer.take_prepared(place, accepted, lines):
+                accepts.append((place, lines, prepared, accepted, expired(held).to_bytes()))
+            else:
+                prepares.append((place, lines, ballot, accepted, content))
+        phases = PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
+        return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
+
+    def _is_old(self, content: bytes) -> bool:
+        """Return whether a content is a tombstone whose writes can no longer be retried."""
+        is_tombstone = bool(content) and not has_value(content)
+        return is_tombstone and last_write_ms(content) < self.old_before_ms
+
+    def _send(
+        self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]
+    ) -> list[Any]:
+        pages: list[list[Item]] = []
+        size = self._page_bytes
+        for item in items:
+            if size >= self._page_bytes:
+                pages.append([])
+                size = 0
+            pages[-1].append(item)
+            size += len(item[0][1]) + (len(item[4]) if step is PaxosPhase.ACCEPTING else 0)
+        out: list[Any] = []
+        for page in pages:
+            batch = Batch(kind, step, nodes, page)
+            self._batches[id(batch.request)] = batch
+            out += [Send(node, batch.request) for node in nodes]
+        return out
+
+    def _split(self, batch: Batch) -> list[Any]:
+        """Repeat a step in two halves, because an owner's values did not fit in its reply."""
+        batch.is_decided, middle = True, len(batch.items) // 2
+        halves = batch.items[:middle], batch.items[middle:]
+        return [effect for half in halves for effect in self._prepare(batch, half)]
+
+    def _decide(self, batch: Batch) -> list[Any]:
+        """Take the next step, unless an outstanding reply may still let more keys succeed."""
+        granted = batch.granted(self._me, batch.kind.owners_needed(self._ring.copies))
+        if batch.waits_for and len(granted) < len(batch.items):
+            return []
+        batch.is_decided = True
+        if len(granted) < len(batch.items):
+            refused = sorted(set(range(len(batch.items))).difference(granted))
+            self._end(batch, [batch.items[row] for row in refused], has_failed=True)
+        if batch.step is PaxosPhase.READING:
+            return self._on_read(batch, granted)
+        if batch.step is PaxosPhase.PREPARING:
+            return self._on_prepared(batch, granted)
+        self._end(batch, [batch.items[row] for row in granted], has_failed=False)
+        return []
+
+    def _on_read(self, batch: Batch, rows: list[int]) -> list[Any]:
+        agreed, disputed = list[Item](), list[Item]()
+        ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
+        for row in rows:
+            item = batch.items[row]
+            is_agreed = ballots[row].count(item[3]) >= self._owners_to_forget
+            (agreed if is_agreed else disputed).append(item)
+        self._end(batch, agreed, has_failed=False)
+        out = self._forget(batch, [(item[0], item[3]) for item in agreed])
+        return out + self._prepare(batch, disputed)
+
+    def _prepare(self, batch: Batch, items: list[Item]) -> list[Any]:
+        items = [
+            (place, lines, self._proposer.next_ballot(lines), accepted, own)
+            for place, lines, _, accepted, own in items
+        ]
+        return self._send(batch.kind, PaxosPhase.PREPARING, batch.nodes, items)
+
+    def _on_prepared(self, batch: Batch, rows: list[int]) -> list[Any]:
+        votes = list(zip(*[reply.rows() for reply in batch.replies.values()], strict=True))
+        items: list[Item] = []
+        for row in rows:
+            place, lines, ballot, accepted, own = batch.items[row]
+            held, age_ms = latest_content([vote for vote in votes[row] if vote.done], own)
+            content = expired(held) if held.is_expired(age_ms) else held
+            items.append((place, lines, ballot, accepted, content.to_bytes()))
+        return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
+
+    def _forget(self, batch: Batch, rows: list[tuple[KeyRef, bytes]]) -> list[Any]:
+        if not rows:
+            return []
+        keys, partitions = [place[1] for place, _ in rows], [place[0] for place, _ in rows]
+        message = Forget(keys, partitions, [ballot for _, ballot in rows])
+        return [Send(node, message) for node in batch.nodes]
+
+    def _end(self, batch: Batch, items: Iterable[Item], has_failed: bool) -> None:
+        places = [item[0] for item in items]
+        self._running.difference_update(places)
+        self._in_flight[batch.kind] -= len(places)
+        self._acceptor.registers.changed.update(dict.fromkeys(places))
+        for partition in {partition for partition, _ in places}:
+            id_ = partition, batch.kind
+            self._outcomes[id_] = has_failed and self._outcomes.get(id_, True)
+
+
+def _is_too_long(reply: Any) -> bool:
+    return isinstance(reply, Refused) and reply.code == Code.TOO_LONG
