@@ -81,6 +81,7 @@ setup_commands:
 head_start_ray_commands:
   - ray stop
   # The head stores no data, because it has no dynamo-ray label. --num-cpus=0 keeps tasks off it.
+  # It hosts no coordinator either, so Ray's port does not collide with `--redis-port 6379`.
   - >-
     RAY_AUTH_MODE=token
     RAY_gcs_storage=rocksdb RAY_gcs_storage_path=/var/lib/ray-gcs

@@ -6,7 +6,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from . import render
+from . import redis_port, render
 from .confirm import confirmed
 from .exits import CommandError, Exit, UsageError
 from .interrupts import signals_ignored, signals_interrupt
@@ -23,6 +23,7 @@ from .reach import connected, name_of
 from .shape import Shape, SiteOptions
 
 if TYPE_CHECKING:
+    from dynamo_ray.admin.redis_status import RedisStatus
     from dynamo_ray.cluster.directory import StartArguments
     from dynamo_ray.cluster.lifecycle import Cluster
     from dynamo_ray.core.membership.charter import Charter
@@ -52,7 +53,7 @@ def start(
 
     name = name or _name_to_start(site.data_dir)
     with nullcontext() if change.dry_run else starting(name, name, wait=exist_ok):
-        _start(name, shape, site, exist_ok, as_json, change.dry_run)
+        _start(name, shape, site, exist_ok, as_json, change)
 
 
 def _name_to_start(folder: Path | None) -> str:
@@ -79,7 +80,7 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(
-    name: str, shape: Shape, site: SiteOptions, exist_ok: bool, as_json: bool, dry_run: bool
+    name: str, shape: Shape, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
     from dynamo_ray.cluster.directory import (
         check_encryption,
@@ -88,11 +89,13 @@ def _start(
         check_writable,
         read_stored,
     )
+    from dynamo_ray.cluster.redis_port import check_free
     from dynamo_ray.profiles import check_mounted, data_dir_to_start, load_profile, load_stopped
 
     old = load_profile(name)
     if old and _is_up(old):
-        if not exist_ok:
+        port = shape.arguments().redis_port
+        if not exist_ok and not port:
             raise CommandError(
                 Exit.REFUSED,
                 f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
@@ -105,6 +108,10 @@ def _start(
             there = read_stored(Path(old.data_dir))
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
             shape.arguments().check_running(name, *kept)
+        if port:
+            render.log(f"cluster {name} is running already; only its Redis port is set")
+            if redis_port.set_port(_attached(name, old), port, change) is None:
+                return None
         return _report_started(name, as_json)
     folder = site.data_dir or data_dir_to_start(name)
     check_mounted(name, folder)
@@ -119,8 +126,9 @@ def _start(
         check_writable(folder)
         check_host(site.host or "127.0.0.1")
         check_encryption(folder, shape.arguments(), site.host or "127.0.0.1")
+        check_free(shape.arguments(), site.host or "127.0.0.1")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
-    if dry_run:
+    if change.dry_run:
         return None
     begin = partial(_start_members, name, shape, site, folder, exist_ok)
     if ray_address:
@@ -157,7 +165,7 @@ def _normalised(address: str) -> str:
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    from dynamo_ray.cluster.directory import check_start, encryption_in
+    from dynamo_ray.cluster.directory import check_start, encryption_in, redis_port_in
 
     arguments = arguments.plain()
     charter, how, since = check_start(folder, name, arguments), "again, from", "created with "
@@ -168,6 +176,8 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     shape = f"{since}{count} node{'s' * (count != 1)}, {quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
         shape += ", encrypted"
+    if port := arguments.redis(redis_port_in(folder)):
+        shape += f", Redis port {port}"
     on = Counter(member.machine for member in charter.members if member.machine)
     several = max(on.values(), default=1) > 1
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
@@ -200,6 +210,7 @@ def _start_members(
             node_memory=arguments.node_memory,
             nodes_per_machine=arguments.nodes_per_machine,
             encrypt=arguments.encrypt,
+            redis_port=arguments.redis_port,
             **arguments.settings,
         )
 
@@ -257,11 +268,16 @@ def _report_started(name: str, as_json: bool) -> None:
     if profile is None:
         raise _profile_missing(name)
     path = home() / "clusters" / f"{name}.json"
+    redis = _redis_of(profile)
     if as_json:
         shown = {k: v for k, v in asdict(profile).items() if k not in ("token", "ray")}
+        shown["redis_urls"] = redis.urls
         render.show_json({"schema": "dynamo_ray.start/1", **shown, "profile": str(path)})
         return
     render.show(f"{name} is up at {', '.join(profile.addresses[:2])}")
+    if redis.urls:
+        render.show(f"Redis clients connect to {', '.join(redis.urls)}")
+        redis_port.show_how_to_connect(name, redis)
     render.log(f'from Python:     dynamo_ray.connect("{name}")')
     render.log(f'in a Ray task:   the same; to start tasks: dynamo_ray.attach("{name}")')
     outside = f'dynamo_ray.connect(address="{profile.addresses[0]}", token="…")'
@@ -270,6 +286,18 @@ def _report_started(name: str, as_json: bool) -> None:
     render.log(f"next:  dynamo-ray status -c {name}")
     render.log(f"       dynamo-ray put -c {name} hello world")
     render.log(f"       dynamo-ray stop {name}")
+
+
+def _redis_of(profile: Profile) -> RedisStatus:
+    from dynamo_ray.admin.redis_status import RedisStatus
+    from dynamo_ray.cluster.directory import redis_port_in
+    from dynamo_ray.cluster.lifecycle import status
+    from dynamo_ray.errors import DynamoError
+
+    with suppress(DynamoError):  # the cluster has started, even if this fails
+        if profile.data_dir and redis_port_in(Path(profile.data_dir)):
+            return status(profile.addresses, profile.token).redis
+    return RedisStatus()
 
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:

@@ -32,6 +32,7 @@ with silent_interrupt():
         metrics,
         nodes,
         prefixes,
+        redis_port,
         rings,
         simulate,
         staleness,
@@ -128,7 +129,7 @@ def _add_commands(application: typer.Typer) -> None:
     about = "Test a simulated cluster under injected faults."
     add_group("sim", about, TRY_IT, run=simulate.run, soak=simulate.soak)
     add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
-    add(CLUSTERS, upgrade.upgrade)
+    add(CLUSTERS, upgrade.upgrade, redis_port.redis)
     add(KEYS, keys.get, keys.put, keys.delete, prefixes.keys, exact.add, locks.lock)
     add(KEYS, bulk.load, bulk.dump)
     add(CLUSTERS, status.status)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo_ray.watch.formatting import duration, size
+from dynamo_ray.watch.formatting import duration, pluralize, size
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -204,6 +204,11 @@ def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[l
     if any(failed):
         drawn = _sparkline([number or None for number in failed], 0.0)
         yield [("failed", ""), (f"{now.failed:,}".rjust(used - 6), "bold"), (f"  {drawn}", "red")]
+    if redis := story.redis:
+        what = f"Redis, {pluralize(redis.connections, 'connection')}"
+        rate = UNKNOWN if redis.rate is None else f"{redis.rate:,.0f}/s"
+        where = ", ".join(redis.urls) or f"port {redis.port}, not listening"
+        yield [(what, ""), (f" {rate}".rjust(used - len(what)), "bold"), (f"  {where}", "dim")]
 
 
 def _mean(numbers: list[float]) -> float:

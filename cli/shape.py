@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from .exits import UsageError
 from .options import option
 
 if TYPE_CHECKING:
@@ -62,6 +63,13 @@ class Shape:
         show_default="off",
         empty=True,
     )
+    redis_port: str | None = option(
+        "Serve Redis clients on this port, usually 6379. Later starts keep the setting. "
+        "Also works for a cluster that is already running.",
+        metavar="PORT|off",
+        show_default="off",
+        empty=True,
+    )
 
     def arguments(self, machines: Sequence[Machine] = ()) -> StartArguments:
         from dynamo_ray.cluster.directory import StartArguments
@@ -85,7 +93,17 @@ class Shape:
             self.node_memory or "",
             per_machine,
             self.encrypt or "",
+            port_from(self.redis_port) if self.redis_port else None,
         )
+
+
+def port_from(text: str) -> int | str:
+    """Parse a Redis port, which is a number or `off`. Raises UsageError if it is neither."""
+    if text == "off":
+        return text
+    if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 0 < int(text) < 65_536):
+        raise UsageError(f"{text!r} is not a Redis port; give a number from 1 to 65535, or `off`")
+    return int(text)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from . import render
+from . import redis_port, render
 from .exits import CommandError, Exit
 from .options import EXACT, JSON, Key, Target, key_bytes, option
 from .reach import Connection, connected
@@ -117,6 +117,8 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
         render.show(line, "" if node.state == "up" else "yellow" if node.pid else "red")
     for one in known.coordinators:
         render.show(f"{one['name']}  {one['state']}  {one['address']}", "dim")
+    if known.redis.port:
+        render.show(f"Redis  {redis_port.summary(known.redis)}")
     for remark in _warnings(known, copies):
         render.warn(remark)
 
@@ -186,6 +188,7 @@ def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
                 "the votes that it lacks from their other owners; start those that are down"
             )
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
+    remarks += known.redis.problems
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
     if unable > len(known.nodes) - known.w:
         remarks.append("new data is refused: fewer than W nodes have room; reads and deletes go on")

@@ -11,6 +11,9 @@
 # To encrypt all connections of the store (docs/encryption.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
 # secret` with an image that has Python 3.13.
+#
+# For Redis clients, add `--redis-port 6379` and the Service in docs/machines.md. They connect to the
+# workers' pods: port 6379 of the head's pod is Ray's.
 
 # The token without which nobody joins Ray: `openssl rand -hex 32`. Anybody who has it can run code.
 apiVersion: v1

@@ -21,6 +21,7 @@ from dynamo_ray.core import release
 from dynamo_ray.lazily import names_from
 
 if TYPE_CHECKING:
+    from dynamo_ray.admin.redis_status import RedisStatus
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.blocking import Client
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.datasets import read_dataset, write_dataset
     from dynamo_ray.cluster.deleting import delete_cluster
     from dynamo_ray.cluster.lifecycle import Cluster, attach, start
+    from dynamo_ray.cluster.redis_urls import redis_url
     from dynamo_ray.codecs import Codec, codec
     from dynamo_ray.core.settings import SettingsError
     from dynamo_ray.errors import (
@@ -77,6 +79,7 @@ _HOMES = {
     "client.async_client": ("AsyncClient",),
     "cluster.lifecycle": ("Cluster", "attach", "start"),
     "cluster.deleting": ("delete_cluster",),
+    "cluster.redis_urls": ("redis_url",),
     "codecs": ("Codec", "codec"),
     "cluster.connecting": ("connect", "connect_async"),
     "core.settings": ("SettingsError",),
@@ -112,6 +115,7 @@ _HOMES = {
     "client.exact": ("AsyncExactKeys",),
     "client.blocking_exact": ("ExactKeys",),
     "resolvers": ("Resolver", "Sibling", "keep_all", "last_write_wins", "union_of_sets"),
+    "admin.redis_status": ("RedisStatus",),
     "admin.status": ("NodeStatus", "Status"),
     "cluster.datasets": ("read_dataset", "write_dataset"),
 }
@@ -147,6 +151,7 @@ __all__ = [
     "NotANumberError",
     "OperationTimeoutError",
     "OverloadedError",
+    "RedisStatus",
     "Resolver",
     "SettingsError",
     "Sibling",
@@ -167,6 +172,7 @@ __all__ = [
     "keep_all",
     "last_write_wins",
     "read_dataset",
+    "redis_url",
     "start",
     "union_of_sets",
     "write_dataset",

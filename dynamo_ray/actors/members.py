@@ -10,26 +10,28 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import sys
 import threading
 import time
 import warnings
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
+from dynamo_ray.actors import redis_setting
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_address
+from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.restarts import SETTLED_S, CrashHistory
-from dynamo_ray.server.coordinator import open_coordinator
+from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.member import Member, monotonic_ms
@@ -85,14 +87,7 @@ def _rejoin(cluster: str, node: str) -> None:
 def old_port(view: View, coordinator: str, host: str) -> int:
     """Return the port that a coordinator used before restarting, or 0 if unknown or now taken."""
     port = next((record.port for record in view.coordinators() if record.name == coordinator), 0)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family) as tried:
-        tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            tried.bind((host, port))
-        except OSError:
-            return 0
-    return port
+    return 0 if bind_error(host, port) else port
 
 
 class _NoPandas:
@@ -313,4 +308,10 @@ class CoordinatorActor(MemberActor):
             self._is_watching = True
             names = self.charter.name, self.name
             threading.Thread(target=_watch_machines, args=names, daemon=True).start()
+        if _actor_id():
+            arguments = self.charter.cluster_id, partial(self._serve_redis, server)
+            threading.Thread(target=redis_setting.follow, args=arguments, daemon=True).start()
         return server
+
+    def _serve_redis(self, server: CoordinatorServer, port: int | None) -> None:
+        self.hosted.call(server.serve_redis, port)

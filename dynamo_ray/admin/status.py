@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from dynamo_ray import runtime
+from dynamo_ray.admin.redis_status import RedisStatus, redis_status
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
@@ -84,6 +85,7 @@ class Status:
     coordinators: list[dict[str, Any]]
     encrypted: bool = False  # whether all members that answer use TLS
     certificates_expire: int | None = None  # the earliest expiry, in seconds since 1970
+    redis: RedisStatus = field(default_factory=RedisStatus)
 
     @property
     def healthy(self) -> bool:
@@ -134,6 +136,7 @@ def status_from(
         nodes,
         coordinators,
         *_encryption([answer for answer in answers if "role" in answer]),
+        redis_status(coordinators),
     )
     return status, metrics
 

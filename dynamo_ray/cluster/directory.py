@@ -64,6 +64,7 @@ UNDO_S = 3.0
 MIN_MEMORY = 128 * 2**20
 OFF = "off"
 ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certificates'
+PORTS = f'a number from 1 to 65535, or "{OFF}"'
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +77,7 @@ class StartArguments:
     node_memory: str = ""
     nodes_per_machine: int | str | None = None
     encrypt: str = ""
+    redis_port: int | str | None = None  # a number, OFF, or None if it was not given
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""
@@ -89,6 +91,7 @@ class StartArguments:
             zones=plain_list("zones", self.zones, 'a list of names, as ["a", "b"]', plain_text),
             weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
             nodes_per_machine=self._plain_nodes_per_machine(),
+            redis_port=None if self.redis_port is None else plain_port(self.redis_port) or OFF,
         )
 
     def _plain_nodes_per_machine(self) -> int | str | None:
@@ -188,6 +191,10 @@ class StartArguments:
     def encrypted(self, before: str) -> str:
         return encryption_mode(self.encrypt) if self.encrypt else before
 
+    def redis(self, before: int | None) -> int | None:
+        """Return the Redis port to start with (None for off); `before` is that of the last run."""
+        return before if self.redis_port is None else plain_port(self.redis_port)
+
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
         """Raise SettingsError if these arguments of `start` conflict with the running cluster.
 
@@ -221,6 +228,7 @@ class StoredCluster:
     is_new: bool  # this call of `start` created the cluster
     node_memory: str = ""  # "" means the default (server/host.py)
     encrypt: str = ""  # "" means no encryption (wire/encryption.py)
+    redis_port: int | None = None
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
@@ -241,6 +249,24 @@ def encryption_mode(given: str) -> str:
     if os.sep in given:
         return os.path.abspath(os.path.expanduser(given))
     return "" if given == OFF else given
+
+
+def plain_port(given: int | str | None) -> int | None:
+    """Validate the Redis port `given`, and return it as an int, or None for off."""
+    if given is None or (isinstance(given, str) and given == OFF):
+        return None
+    port = whole_number("redis_port", given, PORTS)
+    if not 0 < port < 65_536:
+        raise SettingsError(f"redis_port is {port}; give {PORTS}")
+    return port
+
+
+def secret_with_redis(advice: str) -> SettingsError:
+    """Return the error for a Redis port together with encrypt="secret", ending with `advice`."""
+    return SettingsError(
+        f"a Redis port cannot be combined with encrypt={SECRET}, because Redis clients need"
+        f" certificates for TLS; {advice}"
+    )
 
 
 def check_memory(given: str) -> None:
@@ -282,6 +308,9 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
     Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
     """
     stored = read_stored(folder, name)
+    encrypt, port = (stored.encrypt, stored.redis_port) if stored else ("", None)
+    if arguments.encrypted(encrypt) == SECRET and arguments.redis(port):
+        raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}")
     if stored is None:
         if folder.exists() and not folder.is_dir():
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
@@ -331,10 +360,11 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     check_start(folder, name, arguments)
     if (stored := read_stored(folder, name)) is not None:
         memory = arguments.node_memory or stored.node_memory
-        return replace(stored, node_memory=memory, encrypt=arguments.encrypted(stored.encrypt))
+        encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
+        return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port)
     charter, secret = arguments.charter(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
-    created = StoredCluster(folder, charter, [secret], True, memory, encrypt)
+    created = StoredCluster(folder, charter, [secret], True, memory, encrypt, arguments.redis(None))
     if _write(created, overwrite=False):
         return created
     stored = _read(folder / CHARTER_FILE, name)
@@ -343,17 +373,29 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
 
 
 def save_defaults(started: StoredCluster) -> None:
-    """Save `node_memory` and `encrypt` in CLUSTER.json, as the defaults for the next start."""
-    before = _read(started.folder / CHARTER_FILE)
-    if (before.node_memory, before.encrypt) != (started.node_memory, started.encrypt):
+    """Save the settings that can change in CLUSTER.json, as the defaults for the next start."""
+    if _defaults(_read(started.folder / CHARTER_FILE)) != _defaults(started):
         _write(started)
 
 
+def _defaults(cluster: StoredCluster) -> dict[str, Any]:
+    return {name: getattr(cluster, name) for name in ("node_memory", "encrypt", "redis_port")}
+
+
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
+    return _keep(folder, cluster_id, encrypt=encrypt)
+
+
+def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
+    return _keep(folder, cluster_id, redis_port=port)
+
+
+def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
+    """Save defaults for the next start. Return False if `folder` does not hold this cluster."""
     stored = read_stored(folder)
     if stored is None or stored.charter.cluster_id != cluster_id:
         return False
-    save_defaults(replace(stored, encrypt=encrypt))
+    save_defaults(replace(stored, **defaults))
     return True
 
 
@@ -366,6 +408,11 @@ def read_stored(folder: Path, name: str = "") -> StoredCluster | None:
 def encryption_in(folder: Path) -> str:
     stored = read_stored(folder)
     return "" if stored is None else stored.encrypt
+
+
+def redis_port_in(folder: Path) -> int | None:
+    stored = read_stored(folder)
+    return None if stored is None else stored.redis_port
 
 
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
@@ -512,11 +559,10 @@ def _holds_other_files(folder: Path) -> bool:
 def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
     """Write CLUSTER.json durably. Return False if it exists and `overwrite` is false."""
     # New fields come last; older releases ignore them.
-    optional = {"node_memory": cluster.node_memory, "encrypt": cluster.encrypt}
     content = {
         **cluster.charter.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
-        **{name: value for name, value in optional.items() if value},
+        **{name: value for name, value in _defaults(cluster).items() if value},
     }
     path = cluster.folder / CHARTER_FILE
     try:
@@ -549,7 +595,8 @@ def _read(path: Path, name: str = "") -> StoredCluster:
                 f"{path.parent} belongs to cluster {charter.name!r}; choose another data directory"
             )
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
-        return StoredCluster(path.parent, charter, known, False, memory, encrypt)
+        port = plain_port(content.get("redis_port"))
+        return StoredCluster(path.parent, charter, known, False, memory, encrypt, port)
     except DataDirectoryError:
         raise
     except (OSError, ValueError, KeyError, TypeError, CharterError) as error:

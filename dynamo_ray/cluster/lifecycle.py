@@ -17,6 +17,7 @@ from dynamo_ray import profiles
 from dynamo_ray.actors import ray_selection
 from dynamo_ray.actors.uninterrupted import uninterrupted
 from dynamo_ray.admin.exact import scan_exact
+from dynamo_ray.admin.redis_status import RedisStatus
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.scan import scan as scan_keys
 from dynamo_ray.admin.status import Status
@@ -24,6 +25,7 @@ from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.rows import bool_of, seconds_of
 from dynamo_ray.cluster import directory
+from dynamo_ray.cluster import redis_port as redis
 from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
     Way,
@@ -153,6 +155,22 @@ class Cluster(NodeChanges):
         profiles.save_addresses(self.name, self.charter.cluster_id, self.addresses)
         return plan
 
+    def redis_url(self) -> str:
+        """Return a URL for Redis clients, which contains the token; see `dynamo_ray.redis_url`."""
+        return self.status().redis.url_with(self.token)
+
+    def set_redis_port(self, port: int | str | None, *, dry_run: bool = False) -> RedisStatus:
+        """Serve Redis clients on `port`, or stop serving them if it is "off" or None.
+
+        No member restarts, and later starts keep the setting. Connections to the old port are
+        closed. Waits for the coordinators, and returns the new status; its `problems` are also
+        logged. With `dry_run`, only checks the change, and returns the current status.
+
+        Raises BadRequestError if no machine can listen on the port or a member's release is too
+        old, and SettingsError for an invalid port or a cluster with encrypt="secret".
+        """
+        return redis.change(self.name, directory.plain_port(port), bool_of("dry_run", dry_run))
+
     def kill_node(self, name: str) -> int:
         """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it.
 
@@ -224,6 +242,7 @@ def start(
     node_memory: str | None = None,
     nodes_per_machine: int | str | None = None,
     encrypt: str | None = None,
+    redis_port: int | str | None = None,
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
 
@@ -251,6 +270,10 @@ def start(
     derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the path
     of a folder with certificates, or "off". Later starts keep the last value given.
 
+    `redis_port` is the port on which the coordinators serve Redis clients (docs/redis.md), or
+    "off". Later starts keep the last value given. With `exist_ok`, it is also applied to a cluster
+    that is already running.
+
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
@@ -272,6 +295,7 @@ def start(
         node_memory="" if node_memory is None else node_memory,
         nodes_per_machine=nodes_per_machine,
         encrypt="" if encrypt is None else encrypt,
+        redis_port=redis_port,
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
@@ -297,6 +321,7 @@ def _start(
         if directory.is_running(folder):
             return _running(name, arguments, exist_ok)
         directory.check_writable(folder)
+        redis.check_free(arguments, host or LOOPBACK)
     clear_abandoned()
     owns_ray = ray_selection.ensure(ray_address)
     from dynamo_ray.actors import fleet
@@ -315,8 +340,10 @@ def _start(
         directory.check_start(folder, name, arguments)
         directory.check_not_running(folder, name)
         directory.check_writable(folder)
+        redis.check_free(arguments, host or LOOPBACK, fleet.ray_address())
     directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     stored = directory.create_or_read(folder, name, replace(arguments, machines=machines))
+    stored = redis.to_start_with(stored, arguments)
     address = fleet.ray_address()
     profile = profiles.Profile(
         name,
@@ -347,12 +374,13 @@ def _start(
 def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
     """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
     if not exist_ok:
-        raise ClusterExistsError(
-            f"cluster {name!r} is running already; attach to it, or stop it first"
-        )
+        how = "pass exist_ok=True to set its Redis port" if arguments.redis_port else "attach to it"
+        raise ClusterExistsError(f"cluster {name!r} is running already; {how}, or stop it first")
     cluster = attach(name)
     arguments.check(cluster.charter)
     arguments.check_running(name, cluster.node_memory, cluster.encrypt)
+    if arguments.redis_port:
+        cluster.set_redis_port(arguments.redis_port)
     return cluster
 
 
@@ -495,9 +523,11 @@ def _launch(
         view = fleet.merged(View(), described.values())
         view = with_leave_records(view, names, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
+        redis.publish(stored)
         coordinators, view = pool.begin(replace(place, view=view), names, host)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
+        redis.wait_until_open(stored)
     except BaseException:
         # Otherwise Ray would restart the members of a cluster that is only half started.
         uninterrupted(fleet.stop, [*nodes.values(), *coordinators])

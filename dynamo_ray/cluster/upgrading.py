@@ -8,7 +8,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dynamo_ray.actors.uninterrupted import uninterrupted
-from dynamo_ray.cluster.directory import OFF, check_encrypt, encryption_mode, keep_encryption
+from dynamo_ray.cluster.directory import (
+    OFF,
+    check_encrypt,
+    encryption_mode,
+    keep_encryption,
+    secret_with_redis,
+)
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     INTERRUPTED,
@@ -126,8 +132,10 @@ def _check_installed(members: tuple[MemberState, ...]) -> None:
 
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
-    from dynamo_ray.actors import rolling_restart
+    from dynamo_ray.actors import redis_setting, rolling_restart
 
+    if encrypt == SECRET and redis_setting.read(observed.place.charter.cluster_id):
+        raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")
     if old := without_tls(observed.members):
         raise BadRequestError(
             f"members {', '.join(old)} cannot use TLS yet, because their release is too old; first"

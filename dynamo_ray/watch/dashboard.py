@@ -155,12 +155,32 @@ _MEMBERS = (
     Panel("Keys", _gauge("dynamo_keys")),
     Panel("Data", _gauge("dynamo_data_bytes"), "decbytes"),
 )
+_REDIS = (
+    Panel(
+        "Redis commands", {"{{command}}": _rate("dynamo_redis_commands_total", "command")}, "ops"
+    ),
+    Panel(
+        "Redis connections",
+        _gauge("dynamo_redis_connections"),
+        about="One coordinator per machine listens; the others stand by.",
+    ),
+    Panel(
+        "Redis errors and disconnects",
+        {
+            "error {{code}}": _rate("dynamo_redis_errors_total", "code"),
+            "disconnect: {{reason}}": _rate("dynamo_redis_disconnects_total", "reason"),
+        },
+        "ops",
+        "Error replies, and connections that a coordinator refused or closed.",
+    ),
+)
 # Row title -> (panels, panels per line, panel height).
 ROWS: dict[str, tuple[tuple[Panel, ...], int, int]] = {
     "Health": (_HEALTH, 4, 4),
     "Client requests": (_CLIENTS, 2, 8),
     "Replication": (_COPIES, 2, 8),
     "Members": (_MEMBERS, 3, 8),
+    "Redis port": (_REDIS, 3, 8),
 }
 
 

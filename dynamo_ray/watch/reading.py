@@ -184,6 +184,14 @@ _OF_CLUSTER: _Getters = {
         partitions for up, partitions in reading.copies_up.items() if up < reading.status.r
     ),
     Family(
+        "dynamo_redis_listeners", GAUGE, "Machines that listen on the Redis port, if it is on"
+    ): lambda reading: len(reading.status.redis.urls) if reading.status.redis.port else None,
+    Family(
+        "dynamo_redis_problems",
+        GAUGE,
+        "Problems of the Redis port, such as a machine on which no coordinator can listen",
+    ): lambda reading: len(reading.status.redis.problems) if reading.status.redis.port else None,
+    Family(
         "dynamo_collection_seconds", GAUGE, "Duration of the last collection from all members"
     ): lambda reading: round(reading.took_s, 6),
 }

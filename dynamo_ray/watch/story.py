@@ -30,6 +30,7 @@ from dynamo_ray.watch.verdict import (
 SCHEMA = "dynamo_ray.story/1"
 READS = ("get", "keys", "exact_get")
 REQUESTS = "dynamo_request_seconds"
+REDIS_COMMANDS = "dynamo_redis_commands_total"
 FSYNCS = "dynamo_fsync_seconds"
 MAX_EVENTS = 200
 # Minimum number of requests for a meaningful p99 or a comparison of members.
@@ -78,6 +79,16 @@ class RecentLoad(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class RedisLoad:
+    """The current use of the Redis port. `rate` is in commands per second, over ten seconds."""
+
+    port: int
+    urls: list[str]
+    connections: int
+    rate: float | None
+
+
+@dataclass(frozen=True, slots=True)
 class Story:
     at: float
     began_at: float
@@ -90,6 +101,7 @@ class Story:
     events: list[Event]
     healing: list[Heal]
     compared: str
+    redis: RedisLoad | None = None  # None if the Redis port is off
 
 
 def story_of(history: History, notes: Notes = ()) -> Story | None:
@@ -112,6 +124,7 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
         events=events[-MAX_EVENTS:],
         healing=healing(history),
         compared=compared(history),
+        redis=_redis_load(history),
     )
 
 
@@ -181,6 +194,14 @@ def _recent_load(history: History, at: float) -> RecentLoad:
     took = history.durations(REQUESTS, since)
     minute = outcomes(history, at - MINUTE_S)
     return RecentLoad(_mean(reads), _mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
+
+
+def _redis_load(history: History) -> RedisLoad | None:
+    redis = history.now.status.redis
+    if redis.port is None:
+        return None
+    rate = _mean(history.rate(REDIS_COMMANDS, history.now.at - RECENT_S))
+    return RedisLoad(redis.port, redis.urls, redis.connections, rate)
 
 
 def _rows(history: History) -> Iterator[MemberRow]:

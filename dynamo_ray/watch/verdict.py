@@ -101,7 +101,7 @@ def _is_idle(history: History, since: float) -> bool:
 
 
 def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
-    states = dict(states)
+    states, redis = dict(states), history.now.status.redis
     for name, runs in history.runs.items():  # after an outage, a member stays suspected for a while
         back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
         if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
@@ -109,6 +109,8 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
     for state, (one, many) in STATE_PHRASES.items():
         if names := [name for name, its in states.items() if its == state]:
             yield f"{join_names(names)} {one if len(names) == 1 else many}"
+    if redis.problems:
+        yield "the Redis port has a problem" if redis.urls else "Redis clients cannot connect"
 
 
 def _refused(history: History, states: Mapping[str, str]) -> str:
@@ -162,6 +164,7 @@ def starved_share(history: History, member: str, since: float) -> float | None:
 
 def _details(history: History, reading: Reading) -> Iterator[str]:
     status = reading.status
+    yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]
     if lacking and len(copies) == 1:

@@ -26,6 +26,7 @@ AS_LEFT_OUT = {
     ("start", "ray_address"),
     ("start", "node_memory"),
     ("start", "encrypt"),
+    ("start", "redis_port"),
     ("keys", "prefix"),
     ("keys", "after"),
     ("dump", "prefix"),

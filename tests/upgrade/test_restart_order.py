@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import rolling_restart
+from dynamo_ray.actors import redis_setting, rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import upgrading
@@ -308,6 +308,18 @@ def test_upgrade_to_unusable_encryption_restarts_no_member(
     with pytest.raises(BadRequestError, match=r"^members n3 cannot use TLS yet, .*; first run"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
     assert fake.done == kept == []
+
+
+def test_upgrade_to_secret_is_refused_while_redis_port_is_on(
+    fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redis_setting, "read", lambda cluster_id: 6379)
+    with pytest.raises(SettingsError, match=r"cannot be combined .* `dynamo-ray redis --port off`"):
+        upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="secret")
+    assert fake.done == kept == []
+    assert upgrading.plan("carts", encrypt="/tls").turns
+    monkeypatch.setattr(redis_setting, "read", lambda cluster_id: None)
+    assert upgrading.plan("carts", encrypt="secret").turns
 
 
 def test_member_unreachable_since_its_encryption_can_be_reverted(

@@ -71,6 +71,7 @@ function show() {
   say($("more"), story.verdict.more);
   document.title = `${{good: "", heals: "", away: "✕ "}[story.verdict.level] ?? "▲ "}${story.name}: ${story.verdict.sentence}`;
   tiles(story);
+  redis(story);
   timeline();
   members(story);
   heals(story);
@@ -96,6 +97,14 @@ function tiles({now, members, verdict, at, began_at}) {
     say(tile.children[1].children[1], of && ` ${of}`);
     say(tile.children[2], more);
   });
+}
+
+function redis({redis}) {
+  $("redis").hidden = !redis;
+  if (!redis) return;
+  say($("redis-urls"), redis.urls.join(", ") || `${redis.port}, not listening`);
+  const commands = redis.rate === null ? "" : ` · ${counted(redis.rate, "command", rate)} a second`;
+  say($("redis-load"), `${counted(redis.connections, "connection", count)}${commands}`);
 }
 
 function timeline() {

@@ -1,0 +1,16 @@
+"""Tests whether a member could listen on a port of this machine. Needs no Ray."""
+
+from __future__ import annotations
+
+import socket
+
+
+def bind_error(host: str, port: int) -> OSError | None:
+    """Return the error that listening at this address would raise, or None if it is possible."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as tried:
+            tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            tried.bind((host, port))
+    except OSError as error:
+        return error
+    return None
