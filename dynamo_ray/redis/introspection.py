@@ -49,6 +49,7 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
             "redis_mode": "standalone",
             "server_name": "dynamo_ray",
             "dynamo_ray_version": VERSION,
+            "arch_bits": 64,
             "process_id": runtime.process_id(),
             "uptime_in_seconds": int(runtime.monotonic() - server.began),
         },

@@ -13,6 +13,7 @@ from lupa import lua51
 from dynamo_ray import runtime
 from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead
 from dynamo_ray.core.redis.jobs import Words
+from dynamo_ray.redis.introspection import REDIS_VERSION
 from dynamo_ray.redis.lua_values import ConversionError, LuaValues
 from dynamo_ray.redis.replies import Reply, text_of
 
@@ -28,7 +29,10 @@ STOPPED = (
     " without effect; move the work to the client"
 )
 OUT_OF_MEMORY = b"not enough memory"
-_SHEBANG = re.compile(rb"#!lua\b[^\n]*")
+# The flags that change nothing here.
+_SHEBANG = re.compile(
+    rb"#!lua(?: +flags=(?:(?:allow-oom|allow-stale|no-cluster|allow-cross-slot-keys),?)*)? *\r?"
+)
 
 
 def _deny_attributes(target: Any, name: Any, is_setting: bool) -> None:
@@ -50,20 +54,29 @@ class Interpreter:
         self._values = values = LuaValues(self._lua)
         self._collect_garbage = self._lua.globals()[b"collectgarbage"]
         source = files(__package__).joinpath("sandbox.lua").read_bytes()
-        functions = _sha1hex, values.to_json, values.from_json
-        self._compile, self._run = self._lua.execute(
-            source, self._call_command, self._is_overdue, *map(self._wrap, functions), values.null
+        functions = map(self._wrap, (_sha1hex, values.to_json, values.from_json))
+        imports = (
+            self._call_command,
+            self._is_overdue,
+            *functions,
+            values.null,
+            REDIS_VERSION.encode(),
         )
+        self._compile, self._run = self._lua.execute(source, *imports, name="@sandbox")
         self._call: Call | None = None
         self._needed: NeedsRead | None = None
         self._is_stopped = False
         self._checks, self._cpu_limit, self._short_until = 0, 0.0, 0.0
 
     def compile(self, source: bytes) -> Script:
-        if shebang := _SHEBANG.match(source):
-            if b"no-writes" in shebang[0]:
-                raise CommandError("ERR the flag no-writes is not supported; use EVAL_RO instead")
-            source = source[shebang.end() :]
+        if source.startswith(b"#!"):
+            shebang = source.partition(b"\n")[0]
+            if not _SHEBANG.fullmatch(shebang):
+                raise CommandError(
+                    "ERR the script's shebang is not supported; remove it, and use EVAL_RO instead"
+                    " of the flag no-writes"
+                )
+            source = source[len(shebang) :]
         # The space keeps Lua from loading bytecode, which could escape from the sandbox.
         script, problem = self._compile(b" " + source)
         if script is None:

@@ -14,9 +14,10 @@ from dynamo_ray.redis.replies import Reply, Status, bytes_of, text_of
 
 # A table may contain itself, or another one many times, so a conversion needs its own limits.
 MAX_DEPTH = 100
-MAX_BYTES, ITEM_BYTES = 32 * 1024 * 1024, 128
+MAX_BYTES, ITEM_BYTES = 32 * 1024 * 1024, 512
 MAX_ERROR_BYTES = 4096
 MAX_JSON_BYTES = 2 * 1024 * 1024
+RESP3_FIELDS = b"double", b"map", b"set", b"big_number", b"verbatim_string"
 
 
 class ConversionError(Exception):
@@ -76,6 +77,11 @@ class LuaValues:
         if isinstance(status := self._rawget(value, b"ok"), bytes):
             budget.spend(status, depth)
             return Status(status)
+        for field in RESP3_FIELDS if self._rawget(value, 1) is None else ():
+            if self._rawget(value, field) is not None:
+                raise ConversionError(
+                    f"the RESP3 type '{field.decode()}' is not supported; return strings or arrays"
+                )
         items: list[Reply] = []
         while (item := self._rawget(value, len(items) + 1)) is not None:
             items.append(self.to_reply(item, budget, depth + 1))
@@ -98,7 +104,8 @@ class LuaValues:
         budget.spend(value, depth)
         kind = lua51.lua_type(value)
         if isinstance(value, bytes):
-            return json.dumps(value.decode("latin-1"), ensure_ascii=False).replace("/", "\\/")
+            text = json.dumps(value.decode("latin-1"), ensure_ascii=False)
+            return text.replace("/", "\\/").replace("\x7f", "\\u007f")
         if value is None or kind == "userdata":
             return "null"
         if isinstance(value, bool):

@@ -1,7 +1,7 @@
 -- The environment of clients' scripts. It gives them no access to Python, files or other scripts.
 -- lua.py runs this file once, and gets the functions `compile` and `run`.
 
-local call_command, is_overdue, sha1hex, json_encode, json_decode, NULL = ...
+local call_command, is_overdue, sha1hex, json_encode, json_decode, NULL, REDIS_VERSION = ...
 local MAX_UNPACKED = 8000
 local INSTRUCTIONS_PER_CHECK = 500
 local sethook, pcall, error, type = debug.sethook, pcall, error, type
@@ -14,6 +14,12 @@ local function read_only(fields, on_missing)
   meta.__newindex = function() error("Attempt to modify a readonly table", 2) end
   meta.__metatable = false
   return view
+end
+
+local function unsupported_in(library)
+  return function(_, name)
+    error(library .. "." .. tostring(name) .. " is not supported by dynamo_ray; do without it", 2)
+  end
 end
 
 local function copy_of(library)
@@ -66,7 +72,10 @@ local globals = {
   math = read_only(copy_of(math)),
   string = read_only(copy_of(string)),
   table = read_only(copy_of(table)),
-  cjson = read_only({encode = checked(json_encode), decode = checked(json_decode), null = NULL}),
+  cjson = read_only(
+    {encode = checked(json_encode), decode = checked(json_decode), null = NULL},
+    unsupported_in("cjson")
+  ),
   redis = read_only({
     call = function(...)
       local reply = call_command(...)
@@ -74,7 +83,9 @@ local globals = {
       return reply
     end,
     pcall = function(...) return call_command(...) end,
-    error_reply = function(text) return {err = text} end,
+    error_reply = function(text)
+      return {err = string.find(text, " ") and text or "ERR " .. text}
+    end,
     status_reply = function(text) return {ok = text} end,
     sha1hex = checked(sha1hex),
     setresp = function(version)
@@ -83,13 +94,15 @@ local globals = {
     replicate_commands = function() return true end,
     log = function() end,
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-  }),
+    REDIS_VERSION = REDIS_VERSION,
+  }, unsupported_in("redis")),
 }
 globals.server = globals.redis
 
 local environment = setmetatable({}, {
   __index = read_only(globals, function(_, name)
-    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) ..
+      "'; the only libraries here are redis, cjson, math, string and table", 2)
   end),
   __newindex = function() error("Attempt to modify a readonly table", 2) end,
 })

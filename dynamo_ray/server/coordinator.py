@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.coordination.coordinator import Coordinator
@@ -53,12 +53,10 @@ from dynamo_ray.server.effects import EffectRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import Member, reply_to, wall_ms
 from dynamo_ray.server.range_requests import RangeRequests
+from dynamo_ray.server.redis_port import RedisPort
 from dynamo_ray.server.tracing import ask_traced
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.redis_port import RedisPort
 
 # Grace period at shutdown, in which clients learn of it and switch to another coordinator.
 GRACE_S = 0.3
@@ -91,14 +89,11 @@ class CoordinatorServer(Member):
 
     def serve_redis(self, port: int | None) -> None:
         """Serve Redis clients on `port`, or stop serving them if it is None."""
-        if port is None or self.leaving:
-            if self.redis is not None:
-                self.redis.close()
-            return
-        from dynamo_ray.server.redis_port import RedisPort  # most coordinators never need it
-
-        self.redis = self.redis or RedisPort(self, self._secrets)
-        self.redis.open(port)
+        if port is not None and not self.leaving:
+            self.redis = self.redis or RedisPort(self, self._secrets)
+            self.redis.open(port)
+        elif self.redis is not None:
+            self.redis.close()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle a client's request, and send the reply on `connection`.

@@ -208,7 +208,7 @@ def _is_met(condition: int, content: Content) -> bool:
         return content.value is not None
     if condition == IF_INTEGER:
         held = content.value or b"0"
-        return held == b"0" or not held.startswith((b"0", b"-0"))
+        return held == b"0" or (len(held) <= 18 and not held.startswith((b"0", b"-0")))
     # A tombstone is removed a minute after the last write, so older changes go unnoticed.
     is_unchanged = not content.has_history or condition == if_absent_since(content.version)
     return content.value is None and is_unchanged

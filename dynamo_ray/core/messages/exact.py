@@ -20,7 +20,7 @@ from dynamo_ray.core.values import value
 IF_PRESENT = -1
 """The condition that the key has a value."""
 IF_INTEGER = -2
-"""The condition that the key is absent, or holds an integer without leading zeros."""
+"""The condition that the key is absent, or holds a short integer without leading zeros."""
 
 
 def if_absent_since(version: int) -> int:

@@ -1,0 +1,169 @@
+"""Tests that commands get the replies that Redis gives, or a refusal that says what to do."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.refusals import REASONS
+from tests.redis.harness import Error, request, serving
+from tests.server.loopback import run
+
+ROOT = Path(__file__).parents[2]
+_TEXT = Path(__file__).with_name("commands.txt").read_text("utf-8")
+BLOCKS = {
+    name: [line.split(" → ") for line in lines.splitlines()]
+    for name, lines in re.findall(r"^\[(.+)\]\n((?:.+\n)+)", _TEXT, re.MULTILINE)
+}
+
+
+async def mismatches(redis, is_pipeline: bool) -> list[str]:
+    found = []
+    for name, block in BLOCKS.items():
+        assert await redis("FLUSHALL") == "OK"
+        lines = [line for line, _ in block]
+        replies = await redis.pipeline(*lines) if is_pipeline else [await redis(x) for x in lines]
+        for (line, wanted), reply in zip(block, replies, strict=True):
+            if wanted.startswith("!"):
+                is_right = isinstance(reply, Error) and reply.startswith(wanted[1:])
+            else:
+                is_right = reply == ast.literal_eval(wanted) and not isinstance(reply, Error)
+            found += [] if is_right else [f"[{name}] {line} → {reply!r}, not {wanted}"]
+    return found
+
+
+# Alone, many commands run as shortcuts at the owners. In a pipeline they run on a cell.
+@pytest.mark.parametrize("is_pipeline", [False, True], ids=["one by one", "as a pipeline"])
+def test_replies_are_those_of_redis(tmp_path, is_pipeline):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            assert await mismatches(await cluster.redis(), is_pipeline) == []
+
+    assert len(BLOCKS) > 10
+    run(scenario())
+
+
+def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(tmp_path):
+    refused = {
+        "HSET a f v": "one key per field",
+        "RENAME a b": "use COPY",
+        "MSETNX b 1 c 2": "use SET with NX",
+        "SELECT 1": "key prefix",
+        "COPY a b DB 1": "key prefix",
+        "WATCH a b": "keep the data in one value",
+        "EVAL 'return 1' 2 a b": "keep the data in one value",
+        "EVAL \"return redis.call('set', 'b', 1)\" 1 a": "KEYS[1]",
+        "JSON.SET a . 1": "no modules",
+        "CLIENT TRACKING ON": "switch it off",
+        "CONFIG SET maxmemory 1": "dynamo-ray start",
+        "INFO keyspace": "use DBSIZE",
+        'SET "" v': "1 to 1024 bytes",
+        f"MSET b 1 {'k' * 1025} 2": "1 to 1024 bytes",
+        f"APPEND a {'v' * 2**20}": "split the value",
+    }
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis("SET a 1")
+            for line, advice in refused.items():
+                reply = await redis(line)
+                assert isinstance(reply, Error) and advice in reply, line[:50]
+            assert await redis.pipeline("KEYS *", "GET a") == [[b"a"], b"1"]
+
+    run(scenario())
+
+
+def test_key_that_cannot_exist_reads_as_absent(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            for key in ('""', "k" * 2000):
+                lines = f"GET {key}", f"DEL {key}", f"EXPIRE {key} 5", f"KEYS {key}"
+                assert [await redis(line) for line in lines] == [None, 0, 0, []]
+
+    run(scenario())
+
+
+def test_only_login_commands_work_without_the_password(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis(logs_in=False)
+            for name in [*COMMANDS.keys() - {b"AUTH", b"QUIT", b"RESET"}, b"HSET"]:
+                for count in range(4) if name != b"HELLO" else (0,):
+                    assert (await redis(name.decode(), *["1"] * count)).code == "NOAUTH"
+            for words in (["", ""], ["", cluster.token[:-1]], ["admin", cluster.token]):
+                assert (await redis("AUTH", *filter(None, words[:1]), words[1])).code == "WRONGPASS"
+            assert (await redis("HELLO 3 AUTH default wrong")).code == "WRONGPASS"
+            assert (await redis("GET a")).code == "NOAUTH"
+            assert (await redis("HELLO 3 AUTH default", cluster.token))[b"proto"] == 3
+            assert await redis.pipeline("GET a", "RESET") == [None, "RESET"]
+            assert (await redis("GET a")).code == "NOAUTH"
+
+    run(scenario())
+
+
+def test_each_protocol_version_has_its_own_encoding(tmp_path):
+    lines = ["GET a", "CONFIG GET databases", "INFO cluster", "WATCH b", "SET b 1", "MULTI", "EXEC"]
+    pair, text = b"$9\r\ndatabases\r\n$1\r\n1\r\n", b"# Cluster\r\ncluster_enabled:0\r\n\r\n"
+    wanted = {
+        2: b"$-1\r\n*2\r\n" + pair + b"$30\r\n" + text + b"+OK\r\n" * 3 + b"*-1\r\n",
+        3: b"_\r\n%1\r\n" + pair + b"=34\r\ntxt:" + text + b"+OK\r\n" * 3 + b"_\r\n",
+    }
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            for version, encoded in wanted.items():
+                await redis("HELLO", version)
+                redis.writer.write(b"".join(request(*line.split()) for line in lines))
+                assert await redis.reader.readexactly(len(encoded)) == encoded
+
+    run(scenario())
+
+
+def test_client_reply_mutes_replies_but_not_commands(tmp_path):
+    lines = ["CLIENT REPLY SKIP", "INCR a", "INCR a", "CLIENT REPLY OFF", "CLIENT REPLY SKIP"]
+    lines += ["INCR a", "INCR a", "CLIENT REPLY ON", "GET a", "QUIT", "INCR a"]
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            redis.writer.write("".join(f"{line}\r\n" for line in lines).encode())
+            assert await redis.reader.read() == b":2\r\n+OK\r\n$1\r\n4\r\n+OK\r\n"
+
+    run(scenario())
+
+
+def test_python_and_redis_clients_share_keys_and_lifetimes(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, exact = await cluster.redis(), (await cluster.connect()).exact
+            await redis("SET count 5 EX 100")
+            assert await exact.add("count", 2) == 7
+            assert 99 < (await exact.get("count")).left_s <= 100
+            await exact.put("lease", b"python", ttl_s=100)
+            assert await redis.pipeline("INCR count", "GET lease", "TTL lease") == [
+                8,
+                b"python",
+                100,
+            ]
+            await asyncio.sleep(99.5)
+            assert await redis("EXISTS count lease") == 2
+            await asyncio.sleep(0.6)  # the lease has its margin for clock drift
+            assert await redis.pipeline("GET count", "GET lease") == [None, b"python"]
+
+    run(scenario())
+
+
+def test_documentation_lists_exactly_the_supported_commands():
+    text = (ROOT / "docs" / "redis.md").read_text("utf-8")
+    table = text.partition("## Commands")[2].partition("\n\n|")[2].partition("\n\n")[0]
+    cells = [row.split("|")[2] for row in table.splitlines()[2:]]
+    assert {name.encode() for name in re.findall(r"`([A-Z_]+)`", " ".join(cells))} == set(COMMANDS)
+    assert REASONS.keys().isdisjoint(COMMANDS)

@@ -1,0 +1,103 @@
+"""Tests of SCAN, its cursors, and the patterns of SCAN and KEYS."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import cycle
+
+import pytest
+
+from dynamo_ray.redis import cursors, keyspace
+from dynamo_ray.redis.patterns import Pattern
+from tests.redis.harness import serving
+from tests.server.loopback import run
+
+KEYS = [b"user:%03d" % n for n in range(300)]
+
+
+@pytest.mark.parametrize(
+    "pattern, prefix, matching, others",
+    [
+        (b"*", b"", [b"a", b"\n"], []),
+        (b"h?llo", b"h", [b"hello", b"h\nllo"], [b"hllo", b"hello!"]),
+        (b"a*b*c", b"a", [b"abc", b"axbbxcc"], [b"acb", b"abcd"]),
+        (b"*ab*ab", b"", [b"abab", b"aabxab"], [b"ab", b"aba"]),
+        (b"k[a-cx]", b"k", [b"kb", b"kx"], [b"kd", b"k-"]),
+        (b"[^c-a]", b"", [b"d"], [b"b"]),
+        (rb"a\*[\]]\\.", rb"a*", [rb"a*]\."], [rb"ab]\.", rb"a*]\x"]),
+        (b"a[bc", b"a", [b"ab"], [b"a[bc"]),
+        (b"[]a", b"", [], [b"a", b"]a"]),
+        (b"a\\", b"a\\", [b"a\\"], [b"a"]),
+        (b"a*" * 500 + b"b", b"a", [b"a" * 1000 + b"b"], [b"a" * 1024]),
+    ],
+    ids=range(11),
+)
+def test_pattern_matches_as_in_redis(pattern, prefix, matching, others):
+    compiled = Pattern(pattern)
+    assert compiled.prefix == prefix
+    assert list(filter(compiled.matches, matching + others)) == matching
+
+
+async def scanned(connections, *options, between=None):
+    """Return the pages of a whole scan, whose calls go to the connections in turn."""
+    cursor, pages = b"0", []
+    for redis in cycle(connections):
+        cursor, keys = await redis("SCAN", cursor, *options)
+        pages.append(keys)
+        assert int(cursor) < 2**53 and len(pages) < 1000
+        if cursor == b"0":
+            return pages
+        if between is not None:
+            await between(keys)
+
+
+async def filled(cluster):
+    redis = await cluster.redis()
+    assert await redis("MSET", *[word for key in [*KEYS, b"a", b"z"] for word in (key, 1)]) == "OK"
+    return redis
+
+
+def test_scan_returns_each_key_once_while_its_results_are_deleted(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await filled(cluster)
+            options = "MATCH", "user:*", "COUNT", 50
+            pages = await scanned([redis], *options, between=lambda keys: redis("DEL", *keys))
+            assert pages == [KEYS[at : at + 50] for at in range(0, 300, 50)]
+            assert await scanned([redis], "COUNT", 100) == [[b"a", *KEYS[250:], b"z"]]
+
+    run(scenario())
+
+
+def test_scan_ends_and_misses_no_key_if_its_calls_alternate_between_coordinators(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            pages = await scanned([await filled(cluster), await cluster.redis("c2")])
+            assert {key for page in pages for key in page} == {*KEYS, b"a", b"z"}
+
+    run(scenario())
+
+
+def test_cursors_and_lists_of_keys_take_bounded_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(cursors, "MAX_CURSORS", 5)
+    monkeypatch.setattr(keyspace, "MAX_LIST_BYTES", 5000)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await filled(cluster)
+            assert sum(map(len, await scanned([redis]))) == 302
+            assert len(cluster.server().cursors._keys) == 5
+            assert await redis("KEYS *") == keyspace.TOO_MANY_KEYS
+
+    run(scenario())
+
+
+def test_expired_key_is_not_listed_or_counted(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis.pipeline("SET stays 1", *[f"SET k{n} 1 PX 300" for n in range(100)])
+            await asyncio.sleep(0.302)
+            assert await redis.pipeline("KEYS *", "DBSIZE") == [[b"stays"], 1]
+
+    run(scenario())

@@ -1,0 +1,177 @@
+"""Tests of the state machine that turns Redis commands into operations on exact keys."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.messages.exact import IF_INTEGER, End, ExactDone, Kind
+from dynamo_ray.core.messages.messages import Code, Failure, Refused
+from dynamo_ray.core.redis import lanes
+from dynamo_ray.core.redis.jobs import Job, Step
+from dynamo_ray.core.redis.scheduler import Scheduler
+from dynamo_ray.core.settings import MIB, Limits
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.redis.commands import COMMANDS
+
+WALL_MS, TIMEOUT_S = 1_800_000_000_000, 4.0
+
+
+class Driver:
+    def __init__(self):
+        self.scheduler, self.now = Scheduler(b"12345", Limits()), 0.0
+
+    def add(self, *lines):
+        words = [line.encode().split() for line in lines]
+        commands = [COMMANDS[one[0]] for one in words]
+        steps = [Step(w[1], c.function, w, c.writes) for w, c in zip(words, commands, strict=True)]
+        job = Job(steps, None, self.now + TIMEOUT_S)
+        self.scheduler.add(job, any(step.writes for step in steps))
+        return job
+
+    def asks(self, after_s=0.0):
+        self.now += after_s
+        return self.scheduler.advance(self.now, WALL_MS)
+
+    def answer(self, ask, *rows):
+        """Reply with (end, version, value) for each row."""
+        reply = ExactDone(*zip(*rows, strict=True), [0] * len(rows))
+        self.scheduler.on_reply(ask.request, reply, self.now, WALL_MS)
+
+    def fail(self, ask, code):
+        count = len(ask.message.keys)
+        failures = [Failure(at, code, 2, 0) for at in range(count)]
+        reply = ExactDone([0] * count, [0] * count, [None] * count, [0] * count, 0, failures)
+        self.scheduler.on_reply(ask.request, reply, self.now, WALL_MS)
+
+    def replies(self, job):
+        return job.replies if job in self.scheduler.finished else None
+
+    def code(self, job):
+        return str(self.replies(job)[0]).split()[0]
+
+
+def operations(ask):
+    message = ask.message
+    return list(
+        zip(message.kinds, message.values, message.conditions, message.ttls_ms, strict=True)
+    )
+
+
+def test_commands_that_need_no_old_value_are_written_without_a_read():
+    driver = Driver()
+    job = driver.add("SET a 1", "EXPIRE a 5", "INCR a", "GET a")
+    driver.add("INCRBY b 7")
+    (ask,) = driver.asks()
+    assert operations(ask) == [(Kind.SET, b"2", None, 5000), (Kind.ADD, b"7", IF_INTEGER, 0)]
+    assert driver.replies(job) is None
+    driver.answer(ask, (End.DONE, 1, None), (End.DONE, 1, b"7"))
+    assert driver.replies(job) == [b"OK", 1, 2, b"2"]
+
+
+def test_waiting_jobs_share_one_read_and_one_conditional_write():
+    driver = Driver()
+    jobs = [driver.add("APPEND a x"), driver.add("APPEND a y")]
+    (read,) = driver.asks()
+    late = driver.add("APPEND a z")
+    driver.answer(read, (End.DONE, 8, b"v"))
+    (write,) = driver.asks()
+    assert operations(write) == [(Kind.SET, b"vxy", 8, KEEP_TTL)]
+    assert driver.asks() == [] and not driver.scheduler.finished
+    driver.answer(write, (End.DONE, 9, None))
+    assert [driver.replies(job) for job in (*jobs, late)] == [[2], [3], None]
+    assert operations(*driver.asks())[0][0] == Kind.GET
+
+
+def test_conflict_runs_the_jobs_again_on_a_new_read():
+    driver = Driver()
+    job = driver.add("SETNX a mine")
+    driver.answer(*driver.asks(), (End.DONE, 0, None))
+    driver.answer(*driver.asks(), (End.REFUSED, 4, b"theirs"))
+    driver.answer(*driver.asks(), (End.DONE, 4, b"theirs"))
+    assert driver.replies(job) == [0]
+
+
+def test_get_is_never_answered_by_a_read_that_was_sent_before_it():
+    driver = Driver()
+    driver.add("GET a")
+    (first,) = driver.asks()
+    job = driver.add("GET a")
+    driver.answer(first, (End.DONE, 1, b"old"))
+    assert driver.replies(job) is None
+    driver.answer(*driver.asks(), (End.DONE, 2, b"new"))
+    assert driver.replies(job) == [b"new"]
+
+
+@pytest.mark.parametrize(
+    "code, error",
+    [
+        (Code.UNKNOWN, "UNKNOWN"),
+        (Code.TOO_LONG, "UNKNOWN"),
+        (Code.UNAVAILABLE, "NOREPLICAS"),
+        (Code.NO_MEMORY, "OOM"),
+    ],
+)
+def test_write_is_not_retried_after_a_final_failure(code, error):
+    driver = Driver()
+    job = driver.add("INCR a")
+    driver.fail(*driver.asks(), code)
+    assert driver.code(job) == error and driver.asks(1.0) == []
+
+
+@pytest.mark.parametrize(
+    "line, code", [("INCR a", Code.OVERLOADED), ("INCR a", Code.EXPIRED), ("GET a", Code.UNKNOWN)]
+)
+def test_operation_without_effect_is_retried_until_the_deadline(line, code):
+    driver, ids = Driver(), []
+    job = driver.add(line)
+    while driver.replies(job) is None:
+        for ask in driver.asks(max(0, (driver.scheduler.wakes_at() or 0) - driver.now)):
+            ids += ask.message.ids
+            driver.scheduler.on_reply(ask.request, Refused(code, ""), driver.now, WALL_MS)
+    assert driver.code(job) == "TRYAGAIN" and TIMEOUT_S < driver.now < TIMEOUT_S + 0.1
+    assert 10 < len(ids) < 1000 and (line == "GET a" or len(set(ids)) == len(ids))
+    assert not driver.scheduler._writers and driver.scheduler.wakes_at() is None
+
+
+def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
+    driver = Driver()
+    blocker = driver.add("SET a 0")
+    (first,) = driver.asks()
+    early = driver.add("APPEND a early")
+    driver.now = 3.0
+    later = driver.add("APPEND a later")
+    driver.answer(first, (End.DONE, 1, None))
+    (read,) = driver.asks()
+    driver.now = 5.0
+    driver.answer(read, (End.DONE, 1, b"0"))
+    driver.answer(*driver.asks(), (End.DONE, 1, b"0"))
+    assert operations(*driver.asks())[0][1] == b"0later"
+    assert (driver.replies(blocker), driver.code(early)) == ([b"OK"], "TRYAGAIN")
+    assert driver.replies(later) is None
+
+
+def test_shortcut_that_an_owner_refuses_despite_a_value_falls_back_to_a_read():
+    driver = Driver()
+    driver.add("EXPIRE a 5")
+    driver.answer(*driver.asks(), (End.REFUSED, 3, b"v"))  # a node of an earlier release
+    driver.answer(*driver.asks(), (End.DONE, 3, b"v"))
+    assert operations(*driver.asks()) == [(Kind.SET, b"v", 3, 5000)]
+
+
+def test_slow_requests_hold_up_other_keys_only_briefly():
+    driver = Driver()
+    for n in range(lanes.MAX_FRESH):
+        driver.add(f"SET hung{n} 1")
+        assert len(driver.asks()) == 1
+    driver.add("SET a 1")
+    assert driver.asks() == [] and driver.scheduler.wakes_at() == lanes.FRESH_S
+    assert len(driver.asks(lanes.FRESH_S)) == 1
+
+
+def test_reads_are_split_after_a_reply_was_too_long():
+    driver = Driver()
+    for n in range(100):
+        driver.add(f"GET k{n}")
+    driver.fail(*driver.asks(), Code.TOO_LONG)
+    sizes = [len(ask.message.keys) for ask in driver.asks(0.01)]
+    assert sizes and max(sizes) * MIB <= lanes.MAX_REPLY_BYTES

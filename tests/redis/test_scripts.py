@@ -1,0 +1,114 @@
+"""Tests of the limits and the isolation of Lua scripts."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.settings import Limits
+from dynamo_ray.redis import lua, scripts
+from dynamo_ray.redis.scripts import ScriptCache
+
+
+@pytest.fixture
+def evaluate(monkeypatch):
+    monkeypatch.setattr(lua, "MAX_CPU_S", 0.05)
+    monkeypatch.setattr(lua, "SHORT_FOR_S", 0)
+    interpreter = lua.Interpreter()
+
+    def evaluate(source, cell=None):
+        def call(words):
+            cell.put(words[-1])
+
+        try:
+            return interpreter.run(interpreter.compile(source.encode()), [b"k"], [], cell, call)
+        except CommandError as error:
+            return error
+
+    return evaluate
+
+
+ENDLESS = [
+    "while true do end",
+    "while true do pcall(function() while true do end end) end",
+    "while true do xpcall(function() while true do end end, function() while true do end end) end",
+    "while true do redis.pcall('set', KEYS[1], 'again') end",
+    "local s = 'x' while true do s = s .. s end",
+    "local t = {} while true do t[#t + 1] = string.rep('x', 1000000) .. #t end",
+    "local t = {} for i = 1, 9 do t[i] = string.rep(i, 2^23) end",
+    "return string.rep('x', 2^30)",
+]
+
+
+@pytest.mark.parametrize("source", ENDLESS)
+def test_script_over_its_limits_is_stopped_without_effect(evaluate, source):
+    cell = Cell(b"k", Limits(), 1000, b"old", 1)
+    reply = evaluate(f"redis.call('set', KEYS[1], 'new') {source}", cell)
+    assert str(reply) == lua.STOPPED and (cell.value, cell.is_changed) == (b"old", False)
+    assert evaluate("return #string.rep('x', 2^20)") == 2**20
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "return {double = 3.5}",
+        "return redis.acl_check_cmd('get')",
+        "local t = {} t[1] = t return t",
+        "local t = {} for i = 1, 60 do t = {t, t} end return t",
+        "local t = {} t.t = t return cjson.encode(t)",
+        "return cjson.decode(string.rep('[', 100000))",
+        "return cjson.decode('\"\\\\ud800\"')",
+        "local function f() return 1 + f() end return f()",
+        "return unpack({}, 0, 2^31 - 1)",
+        "error(setmetatable({}, {__index = function() while true do end end}))",
+        "return redis.call('set', KEYS[1], {})",
+    ],
+)
+def test_value_without_a_counterpart_gives_an_error(evaluate, source):
+    assert isinstance(evaluate(source), CommandError)
+    assert evaluate("return 1") == 1
+
+
+def test_metamethods_of_a_reply_do_not_run(evaluate):
+    assert evaluate("return setmetatable({7}, {__index = function() while true do end end})") == [7]
+
+
+@pytest.mark.parametrize(
+    "name", "python os io debug require load loadstring dofile setfenv getfenv _G coroutine".split()
+)
+def test_script_has_no_access_to_the_process(evaluate, name):
+    assert f"nonexistent global variable '{name}'" in str(evaluate(f"return {name}"))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "counter = 1",
+        "redis.call = nil",
+        "rawset(redis, 'call', 1)",
+        "string.rep = nil",
+        "getmetatable('').__index.rep = nil",
+        "getmetatable(cjson.null).__gc = error",
+        "\x1bLuaQ",
+    ],
+)
+def test_script_cannot_change_what_other_scripts_see(evaluate, source):
+    assert isinstance(evaluate(source), CommandError)
+
+
+def test_cache_evicts_the_least_recently_used_script(monkeypatch):
+    monkeypatch.setattr(scripts, "MAX_SCRIPTS", 3)
+    cache = ScriptCache()
+    used, unused = cache.load(b"return 'used'"), cache.load(b"return 'unused'")
+    for n in range(10):
+        assert cache.find(used) is not None
+        cache.load(b"return %d" % n)
+    assert cache.find(unused) is None and len(cache._scripts) == 3
+
+
+def test_without_lupa_the_error_says_what_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "dynamo_ray.redis.lua", None)
+    with pytest.raises(CommandError, match=r"pip install 'dynamo-ray\[lua\]'"):
+        ScriptCache().load(b"return 1")
