@@ -154,7 +154,7 @@ class Redis:
             port = self._servers.ports[0]
             pool = redis.ConnectionPool(port=port, **parsers)
             self._blocking: Any = redis.Redis(connection_pool=pool)
-            _until(lambda: _online(self._blocking) == 2, "Redis replicas to be online")
+            wait_for_replicas(self._blocking)
         except BaseException:
             self._servers.stop()
             raise
@@ -225,7 +225,7 @@ class RedisServers:
 
     def start(self) -> None:
         for number in range(3):
-            self.ports.append(_free_port())
+            self.ports.append(free_port())
             folder = self._folder / str(number)
             folder.mkdir()
             command = ["redis-server", "--port", str(self.ports[-1]), "--bind", "127.0.0.1"]
@@ -257,7 +257,7 @@ def _end_with_parent() -> None:
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
@@ -267,6 +267,10 @@ def _free_port() -> int:
 def _listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def wait_for_replicas(client: Any) -> None:
+    _until(lambda: _online(client) == 2, "Redis replicas to be online")
 
 
 def _online(client: Any) -> int:
