@@ -313,7 +313,7 @@ def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> N
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("page", ["docs/exact.md", "docs/guide.md"])
+@pytest.mark.parametrize("page", ["docs/exact.md", "docs/guide.md", "docs/redis.md"])
 def test_guide_snippets_run_as_printed(
     page: str, ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
