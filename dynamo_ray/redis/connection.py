@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
+from dynamo_ray import runtime
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.jobs import Words
+from dynamo_ray.redis.commands import COMMANDS
 from dynamo_ray.redis.parser import Parser, ProtocolError
 from dynamo_ray.redis.plans import Plan, constant, join_all
 from dynamo_ray.redis.replies import Reply, encode
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
 FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
-COMMANDS_PER_TURN = 256  # of the event loop
+WORDS_PER_TURN = 1024  # of the event loop
 OUTPUT_BYTES = 64 * 1024  # more unsent replies than this block the connection
 # Reading pauses at this much unparsed input. Many clients send a whole pipeline before they read,
 # so a blocked connection accepts more: pausing it would be a deadlock.
@@ -33,6 +34,9 @@ INPUT_BYTES, BLOCKED_INPUT_BYTES = 256 * 1024, 64 * 1024 * 1024
 SMALL_BYTES = 16 * 1024  # less memory than this is not counted toward the server's limit
 AUTH_S = 60.0
 STUCK_S = 30.0
+# Closing a socket while input arrives resets the connection, which discards replies on their way.
+# So input is discarded until it pauses for QUIET_S, or for LINGER_S at most.
+QUIET_S, LINGER_S = 0.2, 5.0
 INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
 
 _log = logging.getLogger("dynamo_ray.redis")
@@ -46,12 +50,15 @@ class Connection(asyncio.Protocol):
         self._window = FIRST_WINDOW
         self._output: list[bytes] = []
         self._output_bytes = 0
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[Reply] | None = None
+        self._task_writes = False
         self._is_busy = self._is_blocked = self._is_reading_paused = self._is_closed = False
         self._has_input_ended = self._is_leaving = False
         self._problem: ProtocolError | None = None
-        self._counted_bytes = 0
+        self._has_discarded: bool | None = None  # in this QUIET_S; None while input is accepted
+        self._counted_bytes = self._running_bytes = 0
         self._progress = 0, 0.0  # the unsent bytes at the last check, and when they last changed
+        self._authenticated_at = runtime.monotonic()  # or else when the connection began
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
@@ -62,8 +69,11 @@ class Connection(asyncio.Protocol):
         self._server.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        self._parser.feed(data)
-        self._advance()
+        if self._has_discarded is None:
+            self._parser.feed(data)
+            self._advance()
+        else:
+            self._has_discarded = True
 
     def eof_received(self) -> bool:
         self._has_input_ended = True
@@ -74,15 +84,11 @@ class Connection(asyncio.Protocol):
         self._is_blocked = True
 
     def resume_writing(self) -> None:
-        self._is_blocked = False
+        self._is_blocked, self._progress = False, (0, 0.0)
         asyncio.get_running_loop().call_soon(self._advance)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._release()
-
-    @property
-    def is_busy(self) -> bool:
-        return self._is_busy
 
     def leave(self) -> None:
         """Close the connection once the commands in flight are answered."""
@@ -102,7 +108,9 @@ class Connection(asyncio.Protocol):
 
     def check(self, now: float) -> None:
         """Close the connection if it has not authenticated, or is deadlocked, for too long."""
-        if not self.session.is_authenticated and now > self.session.began + AUTH_S:
+        if self.session.is_authenticated:
+            self._authenticated_at = now  # RESET must leave time for another AUTH
+        elif now > self._authenticated_at + AUTH_S:
             self.abort("no_password")
             return
         unsent = self._transport.get_write_buffer_size()
@@ -119,20 +127,25 @@ class Connection(asyncio.Protocol):
         if self._is_closed:
             return
         session, count = self.session, 0
-        while not (self._is_busy or self._is_blocked or self._transport.is_closing()):
-            words = None if self._is_leaving or session.has_quit else self._next_command()
-            if words is None:
-                self._on_idle()
-                break
-            self._begin(session.execute(words))
-            count += 1
-            if count == COMMANDS_PER_TURN and not self._is_busy:
-                self._is_busy = True
-                asyncio.get_running_loop().call_soon(self._on_replies, [], [])
+        try:
+            while not (self._is_busy or self._is_blocked or self._transport.is_closing()):
+                words = None if self._is_leaving or session.has_quit else self._next_command()
+                if words is None:
+                    self._on_idle()
+                    break
+                if words:
+                    self._begin(words)
+                count += len(words) or WORDS_PER_TURN
+                if count >= WORDS_PER_TURN and not self._is_busy:
+                    self._is_busy = True
+                    asyncio.get_running_loop().call_soon(self._on_turn)
+        except Exception:
+            self._on_bug()
         if self._output:
             self._flush()
         if (
             self._counted_bytes
+            or self._running_bytes > SMALL_BYTES
             or self._is_blocked
             or self._parser.held_bytes
             or session.transaction
@@ -148,22 +161,28 @@ class Connection(asyncio.Protocol):
                 self._problem = problem.with_traceback(None)
         return words
 
-    def _begin(self, outcome: Any) -> None:
+    def _begin(self, words: Words) -> None:
+        queued = self.session.transaction
+        outcome = self.session.execute(words)
         if type(outcome) is Plan:
             self._is_busy = True
+            self._running_bytes = self._parser.command_bytes + (queued.size if queued else 0)
             if self._parser.unparsed_bytes:
                 self._begin_window(outcome)
             else:
                 self._server.store.run(outcome.steps, partial(self._on_reply, outcome))
         elif type(outcome) is CoroutineType:
-            self._is_busy = True
-            self._task = asyncio.get_running_loop().create_task(self._await(outcome))
+            self._is_busy, self._running_bytes = True, self._parser.command_bytes
+            self._task = asyncio.get_running_loop().create_task(outcome)
+            self._task.add_done_callback(self._on_task)
+            self._task_writes = COMMANDS[words[0].upper()].writes
         else:
             self._send(outcome)
 
     def _begin_window(self, first: Plan) -> None:
         session, plans, steps = self.session, [first], list(first.steps)
         while max(len(steps), len(plans)) < self._window and (words := self._next_command()):
+            self._running_bytes += self._parser.command_bytes
             if not session.may_overlap(words):
                 self._next = words
                 break
@@ -172,28 +191,46 @@ class Connection(asyncio.Protocol):
             steps += plans[-1].steps
         self._server.store.run(steps, partial(self._on_replies, plans))
 
-    async def _await(self, command: Coroutine[Any, Any, Reply]) -> None:
+    def _on_turn(self) -> None:
+        self._is_busy = False
+        self._advance()
+
+    def _on_task(self, task: asyncio.Task[Reply]) -> None:
+        self._task = None
+        if task.cancelled():
+            return
         try:
-            reply = await command
+            reply = task.result()
         except CommandError as error:
             reply = error
         except Exception:
             _log.exception("unexpected error in a Redis command")
             reply = CommandError(INTERNAL_ERROR)
-        self._task = None
         self._on_reply(constant(reply), [])
 
     def _on_reply(self, plan: Plan, replies: list[Reply]) -> None:
-        self._is_busy = False
-        self._send(plan.join(replies))
+        self._is_busy, self._running_bytes = False, 0
+        try:
+            self._send(plan.join(replies))
+        except Exception:
+            self._on_bug()
         self._advance()
 
     def _on_replies(self, plans: list[Plan], replies: list[Reply]) -> None:
-        self._is_busy = False
-        size = sum(map(self._send, join_all(plans, replies)))
+        self._is_busy, self._running_bytes = False, 0
+        try:
+            size = sum(map(self._send, join_all(plans, replies)))
+        except Exception:
+            self._on_bug()
+            return
         fitting = len(replies) * WINDOW_BYTES // (size + 1) if replies else MAX_WINDOW
         self._window = max(1, min(4 * self._window, fitting, MAX_WINDOW))
         self._advance()
+
+    def _on_bug(self) -> None:
+        # A reply is missing, so the client would match all later ones with the wrong commands.
+        _log.exception("unexpected error in a Redis command; closing its connection")
+        self.abort("internal_error")
 
     def _on_idle(self) -> None:
         if self._problem is not None:
@@ -202,13 +239,30 @@ class Connection(asyncio.Protocol):
         elif not (self._has_input_ended or self._is_leaving or self.session.has_quit):
             return
         self._flush()
-        self._transport.close()
+        if self._has_input_ended or not (self._problem or self._next or self._parser.held_bytes):
+            self._transport.close()
+            return
+        self._is_busy = True  # for good
+        self._linger(runtime.monotonic() + LINGER_S)
+
+    def _linger(self, until: float) -> None:
+        """Discard the input, and close the connection once the client has stopped sending."""
+        self._parser, self._has_discarded = Parser(0), False
+        asyncio.get_running_loop().call_later(QUIET_S, self._on_linger, until)
+
+    def _on_linger(self, until: float) -> None:
+        if self._has_discarded and runtime.monotonic() < until:
+            self._linger(until)
+        elif not self._is_closed:
+            self._transport.close()
 
     # ---- output and memory
 
     def _send(self, reply: Reply) -> int:
         """Queue a reply, and return its size."""
         session = self.session
+        if self._is_closed:
+            return 0
         if session.muted_replies:
             session.muted_replies -= 1
             return 0
@@ -238,7 +292,7 @@ class Connection(asyncio.Protocol):
         if is_full != self._is_reading_paused and not self._has_input_ended:
             self._is_reading_paused = is_full
             transport.pause_reading() if is_full else transport.resume_reading()
-        size = self._parser.held_bytes + transport.get_write_buffer_size()
+        size = self._parser.held_bytes + self._running_bytes + transport.get_write_buffer_size()
         size += session.transaction.size if session.transaction else 0
         if size > SMALL_BYTES or self._counted_bytes:
             self._counted_bytes = size if size > SMALL_BYTES else 0
@@ -249,4 +303,6 @@ class Connection(asyncio.Protocol):
             return
         self._is_closed = True
         self._parser, self.session.transaction = Parser(0), None
+        if self._task is not None and not self._task_writes:  # FLUSHALL must not stop halfway
+            self._task.cancel()
         self._server.on_disconnected(self)

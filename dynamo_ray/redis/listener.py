@@ -12,13 +12,13 @@ from typing import Any
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.redis.connection import Connection
 from dynamo_ray.redis.server import RedisServer
-from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, ServerTls
+from dynamo_ray.wire.encryption import TLS_BYTE, ServerTls
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
 from dynamo_ray.wire.tls_transport import TlsTransport
 
 HANDSHAKE_S = 10.0
-MAX_HANDSHAKES = 256
+MAX_HANDSHAKES = 128  # beyond the limit on connections; as many sockets may still be silent
 KEEPALIVE_S = 300  # as in Redis; it detects clients whose machine has disappeared
 NEEDS_TLS = b"-ERR this port requires TLS; connect with rediss:// or `redis-cli --tls`\r\n"
 
@@ -40,6 +40,8 @@ class RedisListener:
         else:
             connect = partial(Connection, self._server)
             self._builtin = await self._loop.create_server(connect, host, port, backlog=BACKLOG)
+            for listening in self._builtin.sockets:
+                _keep_alive(listening)  # accepted sockets inherit it
 
     def close(self) -> None:
         """Stop listening. Established connections stay open."""
@@ -52,9 +54,7 @@ class RedisListener:
             task.cancel()
 
     def _on_socket(self, accepted: socket.socket) -> None:
-        with suppress(OSError, AttributeError):  # macOS has no TCP_KEEPIDLE
-            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+        _keep_alive(accepted)
         if not self._tls.uses_tls:
             self._spawn(self._start(accepted), accepted)
             return
@@ -73,11 +73,14 @@ class RedisListener:
         if first != TLS_BYTE:
             self._server.disconnects["tls"] += 1
             send_and_close(accepted, NEEDS_TLS)
-        elif len(self._tasks) + len(self._server.connections) > self._server.max_connections:
-            self._server.disconnects["too_many"] += 1
-            send_and_close(accepted, NO_TLS)
-        else:
-            self._spawn(self._start_tls(accepted), accepted)
+            return
+        room = self._server.max_connections - len(self._server.connections)
+        if len(self._tasks) >= room + MAX_HANDSHAKES:
+            # End the oldest handshake, so that those that never finish cannot lock clients out.
+            oldest = next(iter(self._tasks))
+            self._tasks.discard(oldest)
+            oldest.cancel()
+        self._spawn(self._start_tls(accepted), accepted)
 
     def _spawn(self, start: Coroutine[Any, Any, None], accepted: socket.socket) -> None:
         def on_done(task: asyncio.Task[None]) -> None:
@@ -97,3 +100,9 @@ class RedisListener:
         await scheduler_for(self._loop).accepting.turn()
         context, _ = self._tls.next()
         await TlsTransport(Connection(self._server), context).start(accepted, HANDSHAKE_S)
+
+
+def _keep_alive(one: socket.socket) -> None:
+    with suppress(OSError, AttributeError):  # macOS has no TCP_KEEPIDLE
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import re
 
-MAX_LINE_BYTES = 64 * 1024
+from dynamo_ray.wire.encryption import TLS_BYTE
+
+MAX_LINE_BYTES = 64 * 1024  # of an inline command
+MAX_HEADER_BYTES = 32
+SLICE_BYTES = 64 * 1024  # how much of its backlog the parser searches in one call
 MAX_BULK_BYTES = 512 * 1024 * 1024  # as in Redis; a longer length means a damaged stream
 MAX_WORDS = 2**31 - 1
 WORD_OVERHEAD = 64  # the memory that Python needs for a word besides its bytes
@@ -31,10 +35,10 @@ class Parser:
         "_left",
         "_max_bytes",
         "_more",
-        "_size",
         "_skip",
         "_wanted",
         "_words",
+        "command_bytes",
     )
 
     def __init__(self, max_command_bytes: int) -> None:
@@ -42,9 +46,11 @@ class Parser:
         self._data, self._at = b"", 0
         # Later input is appended to `_data` only once that gives `_wanted` unparsed bytes.
         self._more, self._wanted = bytearray(), 0
-        # The incomplete command: its words, their size, and the number of missing words.
+        # The incomplete command: its words, and the number of missing words.
         self._words: list[bytes] = []
-        self._size = self._left = 0
+        self._left = 0
+        self.command_bytes = 0
+        """The memory of the incomplete command, or else of the last one."""
         self._skip = 0  # the remaining bytes of a word of a command that is too large
 
     @property
@@ -54,7 +60,7 @@ class Parser:
     @property
     def held_bytes(self) -> int:
         """The memory that the parser uses, including the words of an incomplete command."""
-        return len(self._data) + len(self._more) + (self._size if self._words else 0)
+        return len(self._data) + len(self._more) + (self.command_bytes if self._words else 0)
 
     def feed(self, chunk: bytes) -> None:
         if self._data or self._more:
@@ -63,29 +69,38 @@ class Parser:
             self._data = chunk
 
     def next_command(self, is_authenticated: bool) -> list[bytes] | None:
-        """Return the next complete command, or None if there is none. Raises ProtocolError."""
-        while self._data or self._more:
-            words = self._parse(is_authenticated) if self._at < len(self._data) else None
-            if self._at == len(self._data):
-                self._data, self._at, self._wanted = b"", 0, 0
-            if words:
-                return words
-            if words is None:
-                if not self._more or self.unparsed_bytes < self._wanted:
-                    break
-                self._data, self._at = self._data[self._at :] + self._more, 0
-                self._more = bytearray()
-        return None
+        """Return the next command, or None if more input is needed. Raises ProtocolError.
+
+        The work of one call is bounded, so the result is [] if it found no command in some input.
+        """
+        words = self._parse(is_authenticated) if self._data else None
+        if words is None and self._more and self.unparsed_bytes >= self._wanted:
+            self._take_slice()
+            words = self._parse(is_authenticated)
+            if words is None and self._more:
+                words = []
+        if self._at == len(self._data):
+            self._data, self._at, self._wanted = b"", 0, 0
+        elif words is None and self._at:  # free the parsed part during the wait
+            self._data, self._at = self._data[self._at :], 0
+        return words
+
+    def _take_slice(self) -> None:
+        rest = self._data[self._at :]
+        count = max(SLICE_BYTES, self._wanted - len(rest))
+        self._data, self._at = rest + memoryview(self._more)[:count], 0
+        del self._more[:count]
 
     def _parse(self, is_authenticated: bool) -> list[bytes] | None:
         """Continue the current command. Return it, [] if it is empty, or None if incomplete."""
-        data, at, left, words, size = self._data, self._at, self._left, self._words, self._size
+        data, at, left, words = self._data, self._at, self._left, self._words
+        size = self.command_bytes
         if not left:
             if data[at] != ARRAY:
-                return self._parse_inline()
-            end = data.find(b"\r\n", at, at + MAX_LINE_BYTES)
+                return self._parse_inline(is_authenticated)
+            end = data.find(b"\r\n", at, at + MAX_HEADER_BYTES)
             if end < 0:
-                return self._await_line("too big mbulk count string")
+                return self._await_line(MAX_HEADER_BYTES, "too big mbulk count string")
             left, at, size = _count(data[at + 1 : end], is_authenticated), end + 2, 0
         while left:
             if self._skip:
@@ -95,10 +110,10 @@ class Parser:
                     break
                 left -= 1
                 continue
-            end = data.find(b"\r\n", at, at + MAX_LINE_BYTES)
+            end = data.find(b"\r\n", at, at + MAX_HEADER_BYTES)
             if end < 0:
                 self._at = at
-                self._await_line("too big bulk count string")
+                self._await_line(MAX_HEADER_BYTES, "too big bulk count string")
                 break
             if data[at] != BULK:
                 raise ProtocolError(f"expected '$', got '{data[at : at + 1].decode('latin-1')}'")
@@ -119,22 +134,24 @@ class Parser:
                 break
             words.append(data[end + 2 : stop])
             at, left, size = stop + 2, left - 1, size + length + WORD_OVERHEAD
-        self._at, self._left, self._size = at, left, size
+        self._at, self._left, self.command_bytes = at, left, size
         if left:
             return None
         self._words = []
         return TOO_LARGE if size and not words else words
 
-    def _parse_inline(self) -> list[bytes] | None:
-        at = self._at
-        end = self._data.find(b"\n", at, at + MAX_LINE_BYTES)
+    def _parse_inline(self, is_authenticated: bool) -> list[bytes] | None:
+        at, most = self._at, MAX_LINE_BYTES if is_authenticated else MAX_BULK_BYTES_BEFORE_AUTH
+        if self._data[at] == TLS_BYTE and not is_authenticated:  # the line might never end
+            raise ProtocolError("this port does not use TLS; connect with redis://")
+        end = self._data.find(b"\n", at, at + most)
         if end < 0:
-            return self._await_line("too big inline request")
-        self._at = end + 1
+            return self._await_line(most, "too big inline request")
+        self._at, self.command_bytes = end + 1, end - at
         return split_words(self._data[at:end])
 
-    def _await_line(self, problem: str) -> list[bytes] | None:
-        if len(self._data) - self._at >= MAX_LINE_BYTES:
+    def _await_line(self, most: int, problem: str) -> list[bytes] | None:
+        if len(self._data) - self._at >= most:
             raise ProtocolError(problem)
         self._wanted = 0
         return None

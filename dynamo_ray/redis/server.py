@@ -63,12 +63,16 @@ class RedisServer:
         self._buffered_bytes -= self._buffered.pop(connection, 0)
 
     def on_memory(self, connection: Connection, size: int) -> None:
-        """Record what a connection buffers, and close the largest ones if the total is too much."""
+        """Record what a connection buffers, and close connections if the total is too much."""
         self._buffered_bytes += size - self._buffered.pop(connection, 0)
         if size:
             self._buffered[connection] = size
         while self._buffered_bytes > MAX_BUFFERED_BYTES:
-            max(self._buffered, key=self._buffered.__getitem__).abort("memory", OUT_OF_BUFFERS)
+            max(self._buffered, key=self._eviction_rank).abort("memory", OUT_OF_BUFFERS)
+
+    def _eviction_rank(self, connection: Connection) -> tuple[bool, int]:
+        """Rank connections without a password first, and then those that buffer most."""
+        return not connection.session.is_authenticated, self._buffered[connection]
 
     def on_tick(self, now: float) -> None:
         self._unchecked = self._unchecked or list(self.connections)
