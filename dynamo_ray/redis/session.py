@@ -81,7 +81,10 @@ class Session:
             not (command.role in (STEP, PLAN) and command.keys[0])
             and command.name not in IN_SCRIPTS
         ):
-            raise CommandError("ERR This Redis command is not allowed from script")
+            raise CommandError(
+                f"ERR This Redis command is not allowed from script: send {command.name.upper()}"
+                " from the client instead"
+            )
         if command.writes and not may_write:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         steps, join = self._plan(command, words)
