@@ -486,7 +486,7 @@ def _exact_dump_rows(rows: Sequence[ExactRow], counts: dict[str, int]) -> list[d
             "key": row.key,
             "value": row.value,
             "version": row.version,
-            "expiry_ms": now_ms + row.left_ms if row.left_ms else 0,
+            "expiry_ms": min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0,
         }
         for row in rows
     ]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import render
 from .exits import UsageError
-from .options import EXACT, JSON, TIMEOUT, TTL, Key, Target, argument, key_bytes
+from .options import EXACT, JSON, TIMEOUT, TTL, TTL_MAX_S, Key, Target, argument, key_bytes
 from .reach import connected
 
 if TYPE_CHECKING:
@@ -127,7 +127,9 @@ class ExactWriter:
         expiring = [key for key in items if key in expiries and key not in failures]
         options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
         now_s = time.time()
-        left_s = {key: max(0.001, expiries[key] / 1000 - now_s) for key in expiring}
+        left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
+        # A Redis client may have set a longer lifetime than a put accepts.
+        left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
         puts = [
             self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
             for key in expiring

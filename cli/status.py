@@ -287,12 +287,13 @@ def _resource_warnings(node: NodeStatus) -> Iterator[str]:
     if memory.get("is_nearly_full"):
         used, limit = render.size(memory["used"]), render.size(memory["bound"])
         text = f"{node.name} has {used} of {limit} of memory in use"
+        advice = "and nothing is evicted: delete keys, or add nodes"
         if node.state == "full":
             yield f"{text} and takes no new data: delete keys, or add nodes"
         elif memory.get("lasts_s") is None:
-            yield f"{text}; when it is full it takes no new data: add nodes"
+            yield f"{text}; when it is full it takes no new data, {advice}"
         else:
-            yield f"{text}; at this growth it lasts {render.duration(memory['lasts_s'])}: add nodes"
+            yield f"{text}; at this growth it lasts {render.duration(memory['lasts_s'])}, {advice}"
 
 
 def _availability(up: int, r: int, w: int) -> str:

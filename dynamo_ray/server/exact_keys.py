@@ -35,6 +35,7 @@ class ExactKeyDriver:
         self._server = server
         self._registers = registers
         registers.on_synced, registers.on_failed = self._on_synced, self._on_failed
+        registers.on_logged = self._on_logged
         self._has_marker = not registers.is_new
         self._is_marking = self._has_begun = False
         self._waiting: list[PersistVotes] = []
@@ -100,6 +101,10 @@ class ExactKeyDriver:
             self._server.perform(self._server.node.on_votes_synced(position))
         else:
             self._ensure_marker()
+
+    def _on_logged(self, size: int) -> None:
+        if self._server.incarnation:  # before that, the node is still starting
+            self._server.housekeeping.on_logged(size)
 
     def _ensure_marker(self) -> None:
         if not self._is_marking:

@@ -68,9 +68,7 @@ class Housekeeping:
         self._next_check_s = now_s + CHECK_EVERY_S
         server, admission = self._server, self._server.node.admission
         replica, nodes = server.node.replica, self._nodes_on_host()
-        exact = server.node.exact
-        registers = exact.registers.maps if exact is not None else ()
-        count = estimate_memory(replica, registers) + self._budget.own
+        count = estimate_memory(replica, server.node.exact) + self._budget.own
         admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
         replica.puts.limit(admission.memory.max_put_ids)
         is_snapshotting = self._running is not None

@@ -84,6 +84,8 @@ class RegisterStore:
         mark_doubted(self.maps, self.doubted)
         self.on_synced: Callable[[int], None] = lambda position: None
         """Called with a log position once all records up to that position are fsynced."""
+        self.on_logged: Callable[[int], None] = lambda size: None
+        """Called with the size in bytes of each append."""
         self.on_failed: Callable[[bool], None] = lambda cut_back: None
         """Called after a failed append, which drops all records that are not fsynced yet.
 
@@ -200,6 +202,7 @@ class RegisterStore:
             self._logged += sum(len(record.states) for record in batch)
             self._logged_bytes += size
             self.on_synced(batch[-1].position)
+            self.on_logged(size)
             self._maybe_snapshot()
         else:
             self.on_failed(problem.cut_back)

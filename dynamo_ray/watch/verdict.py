@@ -8,9 +8,9 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from dynamo_ray.admin.status import Status
+from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.watch.events import AWAY, states_in
-from dynamo_ray.watch.formatting import join_names, natural_sort, pluralize
+from dynamo_ray.watch.formatting import duration, join_names, natural_sort, pluralize
 from dynamo_ray.watch.healing import hints_by_owner
 from dynamo_ray.watch.history import History
 from dynamo_ray.watch.reading import Reading
@@ -111,6 +111,21 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
             yield f"{join_names(names)} {one if len(names) == 1 else many}"
     if redis.problems:
         yield "the Redis port has a problem" if redis.urls else "Redis clients cannot connect"
+    if names := [node.name for node in _low_on_memory(history.now.status) if node.state != "full"]:
+        yield f"{join_names(names)} {'has' if len(names) == 1 else 'have'} little memory left"
+
+
+def _low_on_memory(status: Status) -> list[NodeStatus]:
+    return [node for node in status.nodes if node.memory.get("is_nearly_full")]
+
+
+def _memory_advice(status: Status) -> Iterator[str]:
+    low = _low_on_memory(status)
+    left_s = [node.memory["lasts_s"] for node in low if node.memory.get("lasts_s") is not None]
+    if left_s and min(left_s) > 0:
+        yield f"At this growth, the memory lasts {duration(min(left_s))}."
+    if low:
+        yield "A full node refuses new data and evicts nothing: delete keys, or add nodes."
 
 
 def _refused(history: History, states: Mapping[str, str]) -> str:
@@ -165,6 +180,7 @@ def starved_share(history: History, member: str, since: float) -> float | None:
 def _details(history: History, reading: Reading) -> Iterator[str]:
     status = reading.status
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
+    yield from _memory_advice(status)
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]
     if lacking and len(copies) == 1:

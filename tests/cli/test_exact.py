@@ -11,8 +11,10 @@ import pytest
 
 import cli.backup
 from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from tests.cli.conftest import Command, Ran, soon
 from tests.server.loopback import Threaded
+from tests.server.test_exact_lifetimes import set_punctual
 
 
 @pytest.fixture(autouse=True)
@@ -141,6 +143,18 @@ def test_option_not_valid_for_key_type_exits_2(
 ) -> None:
     refused = dr(*arguments)
     assert refused.code == 2 and named in refused.err
+
+
+@pytest.mark.parametrize("name", ["long.ndjson", "long.parquet"])
+def test_lifetime_over_100_years_is_dumped_and_loaded_as_100_years(
+    dr: Command, fragile: Threaded, tmp_path: Path, name: str
+) -> None:
+    file = str(tmp_path / name)
+    fragile.run(set_punctual(fragile.cluster, b"long", 2**63 - 1000))
+    assert dr("dump", file, "--exact").code == 0
+    assert dr("load", file, "--exact").code == 0
+    left_s = dr("get", "long", "--exact", "--json").json["left_s"]
+    assert left_s == pytest.approx(TTL_MAX_MS / 1000, abs=100)
 
 
 @pytest.mark.parametrize("name", ["all.ndjson", "all.parquet"])

@@ -24,3 +24,10 @@ def test_prediction_uses_only_the_last_day() -> None:
         trend.on_sample(minute * SAMPLE_INTERVAL_S, used)
     assert len(trend._seen) <= DAY_S / SAMPLE_INTERVAL_S + 1
     assert trend.time_left_s(3 * DAY_S, used, used + 1440) == pytest.approx(DAY_S, rel=0.01)
+
+
+def test_sudden_growth_after_a_quiet_day_is_not_averaged_away() -> None:
+    trend = Trend()
+    for minute in range(1440):
+        trend.on_sample(minute * SAMPLE_INTERVAL_S, max(0, minute - 1430))
+    assert trend.time_left_s(DAY_S, 10, 12) == 2 * SAMPLE_INTERVAL_S

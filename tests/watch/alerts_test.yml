@@ -144,3 +144,25 @@ tests:
             exp_annotations:
               summary: "The members of cluster c run 2 different releases; finish the upgrade"
               runbook: "docs/upgrading.md, section Problems."
+  - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
+    interval: 15s
+    input_series:
+      - {series: 'dynamo_memory_used_bytes{cluster="c",member="n1"}', values: '0+10x100'}
+      - {series: 'dynamo_memory_used_bytes{cluster="c",member="n2"}', values: '0+10x40 400x60'}
+      - {series: 'dynamo_memory_bound_bytes{cluster="c",member="n1"}', values: '1000x100'}
+      - {series: 'dynamo_memory_bound_bytes{cluster="c",member="n2"}', values: '1000x100'}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: DynamoMemoryFullSoon
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, severity: ticket}
+            exp_annotations:
+              summary: "The memory of n1 of cluster c will be full within an hour"
+              runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+      - eval_time: 22m
+        alertname: DynamoMemoryNearlyFull
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, severity: ticket}
+            exp_annotations:
+              summary: "n1 of cluster c has more than 80 % of its memory in use"
+              runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."

@@ -93,6 +93,11 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
         "bad",
         "n1 and n2 have no room on their disks; new data is refused, reads and deletes go on.",
     ),
+    "memory is nearly full": (
+        [node("n1"), node("n2"), node("n3", memory={"is_nearly_full": True})],
+        "warn",
+        "n3 has little memory left; reads and writes go on.",
+    ),
     "no memory is left": (
         [node("n1"), node("n2"), node("n3", state="full")],
         "warn",
@@ -364,6 +369,12 @@ def test_full_disk_shows_space_to_free() -> None:
     assert heal[:2] == ("Disk of n1", "to be checked")
     [heal] = healing(watched([node("n1", state="full"), node("n2"), node("n3")]))
     assert heal[:2] == ("Memory of n1", "full")
+
+
+def test_nearly_full_memory_is_shown_with_the_time_left_and_advice() -> None:
+    memory = {"used": 90, "bound": 100, "is_nearly_full": True, "lasts_s": 600}
+    more = verdict(watched([node("n1", memory=memory), node("n2"), node("n3")])).more
+    assert more.startswith("At this growth, the memory lasts 10 min. A full node refuses new data")
 
 
 def test_time_of_last_replica_comparison_is_shown() -> None:

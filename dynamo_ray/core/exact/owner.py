@@ -124,7 +124,7 @@ class ExactOwner:
 
     def _grows(self, partition: int, key: bytes, value: bytes | None) -> bool:
         held = decode_content(self.acceptor.register(partition, key).content).value
-        return value is not None and len(value) > len(held or b"")
+        return value is not None and (held is None or len(value) > len(held))
 
     def on_entrust(self, to: Any, page: Entrust, slot: int, generation: int) -> list[Out]:
         effects = on_entrust(self.acceptor, to, page, slot, generation, self._copies)

@@ -7,28 +7,32 @@ accepted. See the rule bounded-resources in docs/architecture.md.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
+from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.replica.replica import Replica
 
-# Memory overhead per item in bytes, as measured on CPython by benchmarks/storage.py.
+# Memory overhead per item in bytes, as measured on CPython (benchmarks/storage.py, and tests).
 KEY_OVERHEAD = 140  # in a dict
 PUT_ID_OVERHEAD = 200
 HINT_OVERHEAD = 200
+TIMER_OVERHEAD = 280  # of an exact key that has a lifetime
+DUE_OVERHEAD = 170  # of an exact key that has a lifetime, or is a tombstone
 TREE_OVERHEAD = 18_000
 HARD_LIMIT = 1.25
 RESUME_RATIO = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
 WARN_RATIO = 0.8
 
 
-def estimate_memory(replica: Replica, registers: Sequence[Mapping[bytes, bytes]] = ()) -> int:
-    """Estimate the bytes of memory used by a node's data, including exact keys (`registers`)."""
+def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
+    """Estimate the bytes of memory used by a node's data, including its exact keys."""
+    registers = exact.registers.maps if exact is not None else []
     maps, trees = replica.maps, sum(map(bool, replica.maps))
     if isinstance(maps[0], dict):
         held = replica.queue.held + KEY_OVERHEAD * sum(map(len, maps))
         held += sum(sum(map(len, of.values())) + KEY_OVERHEAD * len(of) for of in registers)
     else:  # the C tables are much more compact and report their own size
         held = sum(of.__sizeof__() for of in (*maps, *registers))
+    if exact is not None:
+        held += TIMER_OVERHEAD * len(exact.acceptor.first_seen) + DUE_OVERHEAD * exact.tracked_keys
     put_ids = sum(
         PUT_ID_OVERHEAD * len(of) if isinstance(of, dict) else of.__sizeof__()
         for of in replica.puts.generations

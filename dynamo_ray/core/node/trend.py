@@ -1,4 +1,4 @@
-"""Forecasting of when a resource will run out, based on its growth over the last day."""
+"""Forecasting of when a resource will run out, based on its recent growth."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import deque
 
 SAMPLE_INTERVAL_S = 60.0
 DAY_S = 86_400.0
+RECENT_SAMPLES = 5
 
 
 class Trend:
@@ -20,10 +21,16 @@ class Trend:
             self._seen.popleft()
 
     def time_left_s(self, now_s: float, used: int, limit: int) -> float | None:
-        """Estimate the seconds until usage grows from `used` to `limit`, or None if not growing."""
+        """Estimate the seconds until usage grows from `used` to `limit`, or None if not growing.
+
+        The growth is that of the last day or of the last few minutes, whichever is faster.
+        """
         if not self._seen:
             return None
-        since, before = self._seen[0]
-        if now_s - since < SAMPLE_INTERVAL_S or used <= before:
-            return None
-        return max(0.0, (limit - used) * (now_s - since) / (used - before))
+        starts = self._seen[0], self._seen[-min(RECENT_SAMPLES, len(self._seen))]
+        estimates = [
+            max(0.0, (limit - used) * (now_s - since) / (used - before))
+            for since, before in starts
+            if now_s - since >= SAMPLE_INTERVAL_S and used > before
+        ]
+        return min(estimates, default=None)
