@@ -266,7 +266,7 @@ class Connection(asyncio.Protocol):
         if session.muted_replies:
             session.muted_replies -= 1
             return 0
-        if type(reply) is CommandError:
+        if isinstance(reply, CommandError):
             self._server.count_error(reply)
         encoded = encode(reply, session.protocol)
         self._output.append(encoded)

@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
-from dynamo_ray.core.redis.jobs import Job, Step
+from dynamo_ray.core.redis.jobs import InternalError, Job, Step
 from dynamo_ray.core.redis.lanes import Request
 from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import Settings
@@ -126,6 +126,8 @@ class Store:
         finished, scheduler.finished = scheduler.finished, []
         for job in finished:
             try:
+                if type(first := job.replies[0]) is InternalError:
+                    _log.error("unexpected error in a Redis command", exc_info=first.bug)
                 job.to(job.replies)
             except Exception:  # the other connections must still get their replies
                 _log.exception("unexpected error while answering a Redis command")

@@ -150,6 +150,17 @@ def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
     assert driver.replies(later) is None
 
 
+def test_bug_in_a_step_fails_only_its_job_and_without_effect():
+    driver = Driver()
+    broken = driver.add("APPEND a x", "GET a")
+    broken.steps[1] = broken.steps[1]._replace(function=lambda cell, words: 1 / 0)
+    driver.add("APPEND a y")
+    driver.answer(*driver.asks(), (End.DONE, 1, b"v"))
+    (write,) = driver.asks()
+    driver.answer(write, (End.DONE, 2, None))
+    assert operations(write)[0][1] == b"vy" and driver.code(broken) == "ERR"
+
+
 def test_shortcut_that_an_owner_refuses_despite_a_value_falls_back_to_a_read():
     driver = Driver()
     driver.add("EXPIRE a 5")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead
 
 Words = Sequence[bytes]
 """A command's name and arguments."""
@@ -13,6 +13,14 @@ StepFunction = Callable[[Cell, Words], Any]
 # Each step may copy the value, so this bounds the time and the memory that one job takes.
 MAX_WORK_BYTES = 256 * 1024 * 1024
 TOO_MUCH_WORK = "ERR too many commands on one large value at once; send fewer of them together"
+
+
+class InternalError(CommandError):
+    """The reply to a job in which a step raised the unexpected exception `bug`."""
+
+    def __init__(self, bug: Exception) -> None:
+        super().__init__("ERR internal error, without effect; report it with the coordinator's log")
+        self.bug = bug
 
 
 class Step(NamedTuple):
@@ -27,17 +35,20 @@ class Step(NamedTuple):
 def run_steps(cell: Cell, steps: Sequence[Step]) -> list[Any]:
     """Run steps on a cell in order, and return their replies, which may be errors."""
     replies: list[Any] = []
-    saved, work = cell.save() if len(steps) > 1 else None, 0
+    saved, work = cell.save(), 0
     for _, function, words, _ in steps:
-        if saved is not None:
-            if work > MAX_WORK_BYTES:
-                cell.restore(saved)
-                return [CommandError(TOO_MUCH_WORK)] * len(steps)
-            work += cell.size
         try:
             replies.append(function(cell, words))
         except CommandError as error:
             replies.append(error.with_traceback(None))
+        except NeedsRead:
+            raise
+        except Exception as bug:  # it must not keep the key's other jobs waiting for ever
+            cell.restore(saved)
+            return [InternalError(bug)] * len(steps)
+        if len(replies) < len(steps) and (work := work + cell.size) > MAX_WORK_BYTES:
+            cell.restore(saved)
+            return [CommandError(TOO_MUCH_WORK)] * len(steps)
     return replies
 
 
