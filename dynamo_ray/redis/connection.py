@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, cast
@@ -17,6 +18,7 @@ from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.commands import COMMANDS
 from dynamo_ray.redis.parser import Parser, ProtocolError
+from dynamo_ray.redis.plain_gets import keys_of_gets
 from dynamo_ray.redis.plans import Plan, constant, join_all
 from dynamo_ray.redis.replies import Reply, encode
 from dynamo_ray.redis.session import Session
@@ -49,11 +51,13 @@ class Connection(asyncio.Protocol):
         self._next: Words | None = None  # a command that waits for the current window
         self._window = FIRST_WINDOW
         self._output: list[bytes] = []
-        self._output_bytes = 0
+        self._output_bytes = self._last_reply_bytes = 0
         self._task: asyncio.Task[Reply] | None = None
         self._task_writes = False
         self._is_busy = self._is_blocked = self._is_reading_paused = self._is_closed = False
         self._has_input_ended = self._is_leaving = False
+        self._is_plain = False  # nothing is pending or special, so GETs may take their fast path
+        self._gets = b""  # the input that is on that path
         self._problem: ProtocolError | None = None
         self._has_discarded: bool | None = None  # in this QUIET_S; None while input is accepted
         self._counted_bytes = self._running_bytes = 0
@@ -69,7 +73,10 @@ class Connection(asyncio.Protocol):
         self._server.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._has_discarded is None:
+        if self._is_plain and not self._is_busy and (keys := keys_of_gets(data)):
+            self._is_busy, self._gets = True, data
+            self._server.plain_gets.read(keys, self._on_values)
+        elif self._has_discarded is None:
             self._parser.feed(data)
             self._advance()
         else:
@@ -126,7 +133,7 @@ class Connection(asyncio.Protocol):
     def _advance(self) -> None:
         if self._is_closed:
             return
-        session, count = self.session, 0
+        session, count, self._is_plain = self.session, 0, False
         try:
             while not (self._is_busy or self._is_blocked or self._transport.is_closing()):
                 words = None if self._is_leaving or session.has_quit else self._next_command()
@@ -151,6 +158,9 @@ class Connection(asyncio.Protocol):
             or session.transaction
         ):
             self._count_memory()
+        elif not (self._is_busy or self._transport.is_closing() or session.muted_replies):
+            is_ready = session.is_authenticated and self._parser.is_between_commands
+            self._is_plain = is_ready and self._last_reply_bytes < SMALL_BYTES
 
     def _next_command(self) -> Words | None:
         words, self._next = self._next, None
@@ -190,6 +200,21 @@ class Connection(asyncio.Protocol):
             plans.append(outcome if type(outcome) is Plan else constant(outcome))
             steps += plans[-1].steps
         self._server.store.run(steps, partial(self._on_replies, plans))
+
+    def _on_values(self, values: Sequence[bytes | None] | None) -> None:
+        self._is_busy = False
+        if values is None:
+            self._parser.unread(self._gets)
+        else:
+            self._server.commands["get"] += len(values)
+            if self._is_plain and len(values) == 1 and len(values[0] or b"") < SMALL_BYTES:
+                self._transport.write(encode(values[0], self.session.protocol))
+                if not self._is_blocked:
+                    return
+            else:
+                for value in values:
+                    self._send(value)
+        self._advance()
 
     def _on_turn(self) -> None:
         self._is_busy = False
@@ -270,10 +295,11 @@ class Connection(asyncio.Protocol):
             self._server.count_error(reply)
         encoded = encode(reply, session.protocol)
         self._output.append(encoded)
-        self._output_bytes += len(encoded)
+        self._last_reply_bytes = size = len(encoded)
+        self._output_bytes += size
         if self._output_bytes > OUTPUT_BYTES:
             self._flush()
-        return len(encoded)
+        return size
 
     def _flush(self) -> None:
         output, self._output, self._output_bytes = self._output, [], 0
@@ -301,7 +327,7 @@ class Connection(asyncio.Protocol):
     def _release(self) -> None:
         if self._is_closed:
             return
-        self._is_closed = True
+        self._is_closed, self._is_plain = True, False
         self._parser, self.session.transaction = Parser(0), None
         if self._task is not None and not self._task_writes:  # FLUSHALL must not stop halfway
             self._task.cancel()

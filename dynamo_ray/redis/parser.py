@@ -62,6 +62,14 @@ class Parser:
         """The memory that the parser uses, including the words of an incomplete command."""
         return len(self._data) + len(self._more) + (self.command_bytes if self._words else 0)
 
+    @property
+    def is_between_commands(self) -> bool:
+        return not self._left
+
+    def unread(self, commands: bytes) -> None:
+        """Put whole commands in front of the input, of which nothing may have been parsed yet."""
+        self._data = commands + self._data
+
     def feed(self, chunk: bytes) -> None:
         if self._data or self._more:
             self._more += chunk

@@ -14,6 +14,7 @@ from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.redis.connection import Connection
 from dynamo_ray.redis.cursors import Cursors
+from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.redis.scripts import ScriptCache
 from dynamo_ray.redis.store import Ask, Store
 
@@ -31,6 +32,7 @@ class RedisServer:
     def __init__(self, ask: Ask, settings: Settings, passwords: Iterable[str]) -> None:
         self.settings = settings
         self.store = Store(ask, settings)
+        self.plain_gets = PlainGets(ask, settings.times.timeout_s)
         self.cursors = Cursors()
         self.scripts = ScriptCache()
         self.connections = OrderedSet[Connection]()

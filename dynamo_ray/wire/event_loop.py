@@ -76,6 +76,8 @@ class LeasingLoop(asyncio.SelectorEventLoop):
 
 
 class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
+    _fd_to_key: dict[int, selectors.SelectorKey]
+
     def __init__(self, lease: Any, links: dict[int, Any], on_error: OnError) -> None:
         super().__init__()
         self.epoll: int = self.fileno()
@@ -92,9 +94,9 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
             except Exception as error:
                 self._on_error(None, error)
                 timeout = 0
-        ready = []
+        ready, keys = [], self._fd_to_key  # `get_map` takes four calls for each lookup
         for fd, events in self._wait(timeout):
-            key = self.get_map().get(fd)
+            key = keys.get(fd)
             if key is not None:
                 ready.append((key, events & key.events))
         return ready

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.plain_gets import MAX_GETS, keys_of_gets
 from dynamo_ray.redis.refusals import REASONS
 from tests.redis.harness import Error, request, serving
 from tests.server.loopback import run
@@ -167,3 +168,48 @@ def test_documentation_lists_exactly_the_supported_commands():
     cells = [row.split("|")[2] for row in table.splitlines()[2:]]
     assert {name.encode() for name in re.findall(r"`([A-Z_]+)`", " ".join(cells))} == set(COMMANDS)
     assert REASONS.keys().isdisjoint(COMMANDS)
+
+
+def test_fast_path_takes_exactly_whole_gets():
+    one, other = request("GET", "a"), request("GET", "bc")
+    assert keys_of_gets(one) == keys_of_gets(request("get", "a")) == [b"a"]
+    assert keys_of_gets(one + other) == [b"a", b"bc"]
+    odd = [request("GET", "a\r\nb"), request("GET", "a\r\n"), one + request("DEL", "a")]
+    odd += [one.replace(b"$1", b"$2"), one + b"*", one * (MAX_GETS + 1)]
+    cut = [(one + other)[:end] for end in range(len(one + other)) if end != len(one)]
+    assert not any(map(keys_of_gets, odd + cut))
+
+
+def test_get_that_arrives_by_itself_respects_the_state_of_its_connection(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, get = await cluster.redis(), request("GET", "a")
+
+            async def send_in_pieces(*pieces):
+                for piece in pieces:
+                    redis.writer.write(piece)
+                    await asyncio.sleep(0.1)
+
+            await redis("SET a 1")
+            assert [await redis(line) for line in ("MULTI", "GET a", "EXEC")][1] == "QUEUED"
+            await send_in_pieces(request("CLIENT", "REPLY", "SKIP"), get)
+            await send_in_pieces(b"*2\r\n$4\r\nECHO\r\n$%d\r\n" % len(get), get, b"\r\n")
+            assert await redis.read() == get
+            await send_in_pieces(b"*3\r\n", get)
+            assert (await redis.read()).startswith("ERR Protocol error")
+
+    run(scenario())
+
+
+def test_get_that_fails_on_the_fast_path_keeps_its_place_among_the_replies(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            for name in ("n1", "n2"):
+                cluster.hang(name)
+            redis.writer.write(request("GET", "a"))
+            await asyncio.sleep(0.1)
+            assert (await redis("PING")).code == "NOREPLICAS"
+            assert await redis.read() == "PONG"
+
+    run(scenario())
