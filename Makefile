@@ -16,7 +16,7 @@ cut ?= 12
 ray ?= 2.60.0
 python ?= python3.13
 
-.PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test soak clean setup python-test
+.PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
@@ -28,6 +28,7 @@ help:
 	@echo 'make bench         compare performance with other stores (about 10 minutes)'
 	@echo 'make chaos         inject faults into the store and into Ray under load (10 minutes)'
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
+	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
 	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters (overnight)'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
@@ -70,6 +71,9 @@ chaos: setup
 
 cluster-test: setup
 	@DYNAMO_RAY_CUT_S=$(cut) $(run) pytest tests/cluster
+
+redis-test: setup
+	@$(run) tests.redis_clients
 
 soak: setup
 	@HYPOTHESIS_PROFILE=soak $(run) pytest --seeds $(seeds) --timeout 14400
