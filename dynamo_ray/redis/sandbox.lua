@@ -4,6 +4,10 @@
 local call_command, is_overdue, sha1hex, json_encode, json_decode, NULL, REDIS_VERSION = ...
 local MAX_UNPACKED = 8000
 local INSTRUCTIONS_PER_CHECK = 500
+local ONLY_IN_REDIS = {
+  bit = true, cmsgpack = true, struct = true, os = true, coroutine = true, loadstring = true,
+  load = true, collectgarbage = true, gcinfo = true, getfenv = true, setfenv = true, _G = true,
+}
 local sethook, pcall, error, type = debug.sethook, pcall, error, type
 
 -- The views are userdata rather than tables, so that not even rawset can change them.
@@ -101,8 +105,9 @@ globals.server = globals.redis
 
 local environment = setmetatable({}, {
   __index = read_only(globals, function(_, name)
-    error("Script attempted to access nonexistent global variable '" .. tostring(name) ..
-      "'; the only libraries here are redis, cjson, math, string and table", 2)
+    local hint = ONLY_IN_REDIS[name] and "; here scripts have redis, cjson, math, string and table"
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'" ..
+      (hint or ""), 2)
   end),
   __newindex = function() error("Attempt to modify a readonly table", 2) end,
 })
