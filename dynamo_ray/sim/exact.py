@@ -44,6 +44,10 @@ class ExactCall:
     end: End | NoResult = NoResult.UNKNOWN
     version: int | None = None
     shown: bytes | None = None
+    expected: bytes | None = None
+    is_redis: bool = False
+    watched: int | None = None
+    """For a Redis transaction, the time at which its WATCH was answered."""
 
     @property
     def is_done(self) -> bool:
@@ -61,6 +65,8 @@ class ExactCall:
             self.end,
             self.version,
             self.shown,
+            self.expected,
+            self.is_redis,
         )
 
 
@@ -71,6 +77,8 @@ class ExactCounts(NamedTuple):
     """The number of keys for which the linearizability check reached its step limit."""
     lost: int = 0
     """The number of partitions in which a majority of owners lost their votes on exact keys."""
+    by_redis: int = 0
+    """How many of the operations that were done are Redis commands."""
 
     def plus(self, other: Iterable[int]) -> ExactCounts:
         return ExactCounts(*map(add, self, other))
@@ -79,6 +87,7 @@ class ExactCounts(NamedTuple):
         if not self.operations:
             return ""
         text = f", {self.done} of {self.operations} operations on exact keys done"
+        text += f" ({self.by_redis} by Redis clients)" if self.by_redis else ""
         text += f", {self.undecided} exact keys too complex to check" if self.undecided else ""
         return text + (f", votes of {self.lost} partitions lost" if self.lost else "")
 
@@ -98,11 +107,11 @@ class ExactHistory:
     undecided: int = 0
     wrong: list[bytes] = field(default_factory=list)
 
-    def verdicts(self) -> tuple[Verdict, ...]:
+    def verdicts(self, steps: int = STEPS_MAX) -> tuple[Verdict, ...]:
         evidence = []
         for key, requests in self.of.items() if self.must_hold else ():
             history = [one.operation() for one in requests if _is_informative(one)]
-            result = check_history(history, STEPS_MAX)
+            result = check_history(history, steps)
             self.undecided += result.finding is Finding.UNDECIDED
             if result.finding is Finding.WRONG:
                 self.wrong.append(key)
@@ -113,9 +122,10 @@ class ExactHistory:
     @property
     def counts(self) -> ExactCounts:
         """Statistics of the operations on exact keys. They are complete only once the run ends."""
-        ends = [one.end for requests in self.of.values() for one in requests]
-        done = sum(isinstance(end, End) for end in ends)
-        return ExactCounts(len(ends), done, self.undecided, len(self.lost))
+        calls = [one for requests in self.of.values() for one in requests]
+        done = [one for one in calls if isinstance(one.end, End)]
+        by_redis = sum(one.is_redis for one in done)
+        return ExactCounts(len(calls), len(done), self.undecided, len(self.lost), by_redis)
 
 
 def _is_informative(request: ExactCall) -> bool:
@@ -178,6 +188,7 @@ class ExactWorkload:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster, self.plan = cluster, cluster.plan
         self.history = ExactHistory()
+        self.is_used = self.plan.exact_clients + self.plan.redis_clients > 0
         self.keys = [b"x%d" % number for number in range(self.plan.exact_keys)]
         self.clients: list[ExactWorker] = []
         self._known: dict[tuple[str, bytes], int] = {}
@@ -226,11 +237,11 @@ class ExactWorkload:
         return one
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        return self.history.verdicts() if self.clients else ()
+        return self.history.verdicts() if self.is_used else ()
 
     def final_check(self) -> None:
         """Check that every exact key can be read and written once the faults have stopped."""
-        if not self.clients:
+        if not self.is_used:
             return
         cluster, history = self._cluster, self.history
         if not self._wait_for(cluster.has_votes):
@@ -257,11 +268,15 @@ class ExactWorkload:
                 "the final reads and writes of exact keys did not finish in time"
             )
 
+    def history_of(self, key: bytes) -> ExactHistory:
+        """Return the history in which to record the final operations on `key`."""
+        # If data loss was accepted for the key, its earlier history no longer applies.
+        is_lost = partition_of(key, self.plan.partitions) in self.history.lost
+        return ExactHistory() if is_lost else self.history
+
     async def _probe_keys(self, reader: ExactWorker) -> None:
         for key in self.keys:
-            # Data loss was accepted for such a key, so its earlier history no longer applies.
-            is_lost = partition_of(key, self.plan.partitions) in self.history.lost
-            reader.exact = ExactHistory() if is_lost else self.history
+            reader.exact = self.history_of(key)
             for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
                 one = ExactCall(reader.name, key, kind, value)
                 await reader.operate([one])

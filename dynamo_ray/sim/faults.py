@@ -98,6 +98,20 @@ def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     return tuple(found)
 
 
+def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return faults of coordinators, which hold the state of Redis commands between requests."""
+    kinds = sorted(plan.faults & {"coordinator", "stop", "pause", "busy", "reset", "split"})
+    if not plan.redis_clients or not kinds:
+        return ()
+    found = []
+    for _ in range(rng.randint(0, EXACT_POINTS_MAX)):
+        host = f"c{rng.randint(1, plan.coordinators)}"
+        after = host, rng.choice(("ExactDone", "FetchedExact")), rng.randint(1, 20)
+        for_us = int(plan.down_us * (0.2 + rng.random() * 1.6))
+        found.append(Fault(rng.choice(kinds), host, for_us=for_us, after=after))
+    return tuple(found)
+
+
 def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     if not plan.is_mixed:
         return ()

@@ -16,6 +16,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node import NodeServer, open_node
 from dynamo_ray.sim.history import History
+from dynamo_ray.sim.network import REDIS_PORT
 from dynamo_ray.sim.witness import Witness, without_reaped
 from dynamo_ray.virtual.computers import Computer
 from dynamo_ray.virtual.threads import KilledError
@@ -157,6 +158,10 @@ class CoordinatorHost(Host):
         return await open_coordinator(
             cluster.charter, [cluster.secret], self.name, self.name, view, old[0] if old else 0
         )
+
+    def on_start(self) -> None:
+        if self.cluster.plan.redis_clients and self.level >= Level.REDIS and self.server:
+            self.server.serve_redis(REDIS_PORT)
 
     async def close(self, server: CoordinatorServer) -> None:
         await server.leave(self.cluster.settings.times.timeout_s)

@@ -3,7 +3,7 @@
 In the model, an operation takes effect at one instant between its call and its reply. If its
 outcome is unknown, it takes effect at most once, at any time after its call. A value with a TTL may
 vanish once the TTL has passed since the call. The key's version number rises with every change,
-including deletes, but not always by one.
+including deletes, but not always by one. Consecutive Redis commands may share one version.
 
 The search is Wing and Gong's algorithm with Lowe's cache of visited states. A search that reaches
 its step limit reports "undecided", never "linearizable".
@@ -27,7 +27,7 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import IF_PRESENT, End, Kind
 from dynamo_ray.core.values import value
 
 STEPS_MAX = 1_000_000
@@ -51,7 +51,7 @@ class NoResult(Enum):
     """The client received an error which guarantees that the operation was not applied."""
 
 
-SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD}
+SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD, Kind.EXPIRE}
 CHANGING = (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 
@@ -61,9 +61,11 @@ class Operation:
 
     - `value` is the value to put, or the number to add.
     - `condition` is the version number that the key must have, or 0 if the key must be absent.
+      IF_PRESENT accepts any value, or only `expected` if that is given.
     - `ttl` is the value's lifetime. For an add, it applies only if the key was absent.
     - `version` is the version number in the reply: 0 for an absent key, None if the reply has none.
     - `shown` is the value in the reply, such as the value read or the sum after an add, or None.
+    - `is_redis` is True for a Redis command, which may be stored together with the one before it.
     """
 
     client: str
@@ -76,6 +78,8 @@ class Operation:
     end: End | NoResult = NoResult.UNKNOWN
     version: int | None = None
     shown: bytes | None = None
+    expected: bytes | None = None
+    is_redis: bool = False
 
     def __str__(self) -> str:
         until = "" if self.answered is None else _time(self.answered)
@@ -191,14 +195,22 @@ def _after_read(state: _State, operation: Operation) -> _State | None:
 
 
 def _after_write(state: _State, operation: Operation) -> _State | None:
-    if operation.condition is not None:
+    if operation.condition == IF_PRESENT:
+        if state.value is None or operation.expected not in (None, state.value):
+            return None
+    elif operation.condition is not None:
         fitting = _with_version(state, operation.condition)
         if fitting is None:
             return None
         state = fitting
+    is_change = state.value is not None or operation.kind is not Kind.DELETE
+    if operation.is_redis and is_change and not state.is_exact:
+        state = state._replace(version=state.version - 1)  # no client has seen the version between
     version, ends = operation.version, operation.called + operation.ttl if operation.ttl else inf
     if operation.kind is Kind.PUT:
         return _changed(state, operation.value, version, ends)
+    if operation.kind is Kind.EXPIRE:
+        return _changed(state, state.value, version, ends)
     if operation.kind is Kind.DELETE:
         if state.value is not None:
             return _changed(state, None, version)
@@ -250,8 +262,8 @@ def _latest(operation: Operation) -> float:
         latest = operation.version - 1
     else:
         latest = operation.version
-    if operation.condition and _is_write(operation):
-        latest = min(latest, operation.condition)
+    if (operation.condition or 0) > 0 and _is_write(operation):
+        latest = min(latest, operation.condition or 0)
     return latest
 
 
@@ -392,7 +404,8 @@ def _group_identical(operations: Sequence[Operation]) -> list[tuple[int, list[in
     # A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     groups: dict[tuple[object, ...], list[int]] = {}
     for index, one in enumerate(operations):
-        same = (one.kind, one.value, one.condition, one.ttl and (one.ttl, one.called))
+        lifetime = one.ttl and (one.ttl, one.called)
+        same = (one.kind, one.value, one.condition, lifetime, one.expected, one.is_redis)
         groups.setdefault(same, []).append(index)
     return [(sum(1 << index for index in group), group) for group in groups.values()]
 
@@ -402,7 +415,7 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
     # A put is left out if no operation can have seen its value.
     answered = [one for one in operations if _is_definite(one)]
     unknown = [one for one in operations if isinstance(one.end, NoResult) and _is_write(one)]
-    shown = {one.shown for one in answered} - {None}
+    shown = ({one.shown for one in answered} | {one.expected for one in operations}) - {None}
     known = {one.version for one in answered if _is_write(one) or one.shown is not None} - {None}
     if any(_saw_unknown_value(one, known) for one in (*answered, *unknown)):
         return unknown
@@ -419,7 +432,8 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
 
 def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
     if _is_write(operation):
-        return bool(operation.condition) and operation.condition not in known
+        is_by_version = bool(operation.condition) and operation.expected is None
+        return is_by_version and operation.condition not in known
     return operation.shown is None and operation.version != 0 and operation.version not in known
 
 
@@ -568,7 +582,8 @@ def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
     The added writes stand for all other clients, and may take effect at any time or never. If the
     result is still not linearizable, the replies in `answers` contradict each other.
     """
-    values = {one.shown for one in answers} | {b"0", b"no number"}
+    values = {one.shown for one in answers} | {one.expected for one in answers}
+    values |= {b"0", b"no number"}
     values |= {
         _sum(one.shown, replace(one, value=b"%d" % -int(one.value or 0)))
         for one in answers
@@ -608,7 +623,9 @@ def _call_text(operation: Operation) -> str:
         text += f" {_brief(operation.value)}"
     if operation.ttl:
         text += f" for {operation.ttl}"
-    if operation.condition is not None:
+    if operation.condition == IF_PRESENT:
+        text += " if present" if operation.expected is None else f" if {_brief(operation.expected)}"
+    elif operation.condition is not None:
         text += f" if version {operation.condition}" if operation.condition else " if absent"
     return text
 

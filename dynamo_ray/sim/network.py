@@ -18,6 +18,7 @@ from dynamo_ray.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
 
+REDIS_PORT = 6379  # its traffic is not made of frames
 # The number of header fields in a request: its expiry and, in requests to nodes, the epoch.
 HEADER_FIELDS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
 NAMES = {kind: cls.__name__ for kind, cls in _BY_KIND.items()}
@@ -63,6 +64,8 @@ class WatchedNetwork(Network):
         self.watcher = watcher
 
     def new_stream(self, process: Process, here: Address, there: Address) -> Stream:
+        if REDIS_PORT in (here[1], there[1]):
+            return Stream(self, process, here, there)
         return WatchedStream(self, process, here, there)
 
 

@@ -27,6 +27,7 @@ DISK_FAULTS = ("flip", "unreadable", "fsync", "wipe")
 CHANGES = ("join", "leave", "replace", "oust")
 # The fraction of seeds that use each feature. The feature has no effect on the other seeds.
 EXACT_SHARE = 0.4
+REDIS_SHARE = 0.5  # of the seeds with exact keys
 PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
 MIXED_SHARE = 0.15
@@ -88,6 +89,8 @@ class Plan:
     exact_ttl_share: float = 0.0
     prefix_clients: int = 0
     release: int = LATEST
+    redis_clients: int = 0
+    """How many Redis clients use the exact keys."""
 
     @property
     def changes(self) -> bool:
@@ -149,6 +152,9 @@ def draw_plan(world: World) -> Plan:
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
         plan = _with_exact_keys(plan, exact)
+        redis = world.stream("redis")
+        if redis.random() < REDIS_SHARE:
+            plan = replace(plan, redis_clients=redis.randint(2, 5))
     prefixes = world.stream("prefixes")
     if prefixes.random() < PREFIX_SHARE:
         more = prefixes.choice((0, 1, 3, 8))

@@ -19,13 +19,20 @@ from dynamo_ray.sim.checkers import Verdict, are_equal, check
 from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts, ExactWorkload
-from dynamo_ray.sim.faults import Fault, draw_exact_points, draw_tape, draw_upgrade
+from dynamo_ray.sim.faults import (
+    Fault,
+    draw_exact_points,
+    draw_redis_faults,
+    draw_tape,
+    draw_upgrade,
+)
 from dynamo_ray.sim.history import OK, History, Read
 from dynamo_ray.sim.ladder import draw_ladder
 from dynamo_ray.sim.nemesis import Nemesis
 from dynamo_ray.sim.plan import Plan, draw_plan
 from dynamo_ray.sim.prefix_checks import check_prefixes
 from dynamo_ray.sim.prefixes import PrefixWorkload
+from dynamo_ray.sim.redis_clients import RedisWorkload
 from dynamo_ray.sim.workloads import Workload, draw_keys
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import World
@@ -90,6 +97,7 @@ class Run:
             tape = draw_tape(plan, self.world.stream("crash"))
             tape += draw_exact_points(plan, self.world.stream("exact tape"))
             tape += draw_upgrade(plan, self.world.stream("upgrade tape"))
+            tape += draw_redis_faults(plan, self.world.stream("redis tape"))
         self.tape = tuple(tape)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)
@@ -99,6 +107,7 @@ class Run:
         self.workload = Workload(plan, self.keys)
         self.history.styles.update(self.workload.styles)
         self.exact = ExactWorkload(self.cluster)
+        self.redis = RedisWorkload(self.cluster, self.exact)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
@@ -127,8 +136,9 @@ class Run:
             self.clients.append(client)
             client.start(self.workload.run(client))
         self.exact.begin()
+        self.redis.begin()
         self.prefixes.begin()
-        clients = [*self.clients, *self.exact.clients, *self.prefixes.clients]
+        clients = [*self.clients, *self.exact.clients, *self.redis.clients, *self.prefixes.clients]
         limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
             self._violation("calm", "a client did not finish its workload within the time limit")
@@ -163,6 +173,7 @@ class Run:
         self.history.has_settled = quiet
         self._collect()
         self.exact.final_check()
+        self.redis.final_check()
         self.prefixes.final_check()
 
     def _read_all(self, name: str) -> bool:
@@ -182,6 +193,7 @@ class Run:
             self._violation("error", text)
         self.world.problems.clear()
         verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
+        verdicts += self.redis.verdicts()
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,

@@ -197,7 +197,7 @@ def environment(ray: dict[str, Any], home: Path) -> dict[str, str]:
 
 
 @contextmanager
-def hurt(folder: Path, name: str, second_raylet: bool = False) -> Iterator[Hurt]:
+def hurt(folder: Path, name: str, second_raylet: bool = False, **more: Any) -> Iterator[Hurt]:
     """Run five nodes and two coordinators on a new Ray cluster; kill all by pid on exit."""
     home = folder / "home"
     with pytest.MonkeyPatch.context() as patched:
@@ -206,7 +206,7 @@ def hurt(folder: Path, name: str, second_raylet: bool = False) -> Iterator[Hurt]
     try:
         if second_raylet:
             _join(ray, home)
-        options = json.dumps({"nodes": 5, "coordinators": 2, "partitions": 32})
+        options = json.dumps({"nodes": 5, "coordinators": 2, "partitions": 32, **more})
         command = [
             "-m",
             "tests.chaos.founder",

@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import IF_PRESENT, End, Kind
 from dynamo_ray.sim.linearizable import Finding, NoResult, Operation, check_histories, check_history
 
 RIGHT, WRONG = Finding.LINEARIZABLE, Finding.WRONG
@@ -39,7 +39,44 @@ def add(called, answered, total=None, more=b"1", end=DONE, **rest) -> Operation:
     return Operation("c", Kind.ADD, called, answered, more, end=end, shown=total, **rest)
 
 
+def swap(called, answered, old, new, end=DONE) -> Operation:
+    return put(called, answered, new, end=end, condition=IF_PRESENT, expected=old, is_redis=True)
+
+
+def expire(called, answered, ttl) -> Operation:
+    return Operation("c", Kind.EXPIRE, called, answered, condition=IF_PRESENT, ttl=ttl, end=DONE)
+
+
 KNOWN = {
+    "two swaps of one value": (
+        WRONG,
+        put(0, 1, b"a"),
+        swap(2, 9, b"a", b"b"),
+        swap(2, 9, b"a", b"c"),
+    ),
+    "a swap that saw an unknown put": (RIGHT, put(0, 1, b"a", end=UNKNOWN), swap(2, 3, b"a", b"b")),
+    "an unknown swap of another value": (
+        WRONG,
+        put(0, 1, b"a"),
+        swap(2, 3, b"x", b"b", UNKNOWN),
+        get(4, 5, b"b"),
+    ),
+    "two Redis commands in one version": (
+        RIGHT,
+        put(0, 1, b"a", 1),
+        swap(2, 3, b"a", b"b"),
+        swap(2, 3, b"b", b"c"),
+        get(4, 5, b"c", 2),
+    ),
+    "a Redis command that keeps the version": (
+        WRONG,
+        put(0, 1, b"a", 1),
+        swap(2, 3, b"a", b"b"),
+        get(4, 5, b"b", 1),
+    ),
+    "a deletion that found a missing value": (WRONG, delete(0, 1, condition=IF_PRESENT)),
+    "a new lifetime ends": (RIGHT, put(0, 1, b"a"), expire(2, 3, 5), get(8, 9)),
+    "a renewed value vanishes": (WRONG, put(0, 1, b"a", ttl=4), expire(2, 3, 50), get(8, 9)),
     "a read after a put": (RIGHT, put(0, 1, b"a", 1), get(2, 3, b"a", 1)),
     "a stale read": (WRONG, put(0, 1, b"a"), put(2, 3, b"b"), get(4, 5, b"a")),
     "a stale read of nothing": (WRONG, put(0, 1, b"a", 1), get(2, 3)),
