@@ -12,7 +12,7 @@ SLICE_BYTES = 64 * 1024  # how much of its backlog the parser searches in one ca
 MAX_BULK_BYTES = 512 * 1024 * 1024  # as in Redis; a longer length means a damaged stream
 MAX_WORDS = 2**31 - 1
 WORD_OVERHEAD = 64  # the memory that Python needs for a word besides its bytes
-MAX_WORDS_BEFORE_AUTH, MAX_BULK_BYTES_BEFORE_AUTH = 10, 16 * 1024
+MAX_WORDS_BEFORE_AUTH, MAX_BYTES_BEFORE_AUTH = 10, 16 * 1024
 ARRAY, BULK = b"*$"
 TOO_LARGE: list[bytes] = [b""]
 """Returned in place of a command that exceeded the limit, and was skipped."""
@@ -128,7 +128,7 @@ class Parser:
             digits = data[at + 1 : end]
             if not digits.isdigit() or end - at > 10 or (length := int(digits)) > MAX_BULK_BYTES:
                 raise ProtocolError("invalid bulk length")
-            if length > MAX_BULK_BYTES_BEFORE_AUTH and not is_authenticated:
+            if not is_authenticated and size + length > MAX_BYTES_BEFORE_AUTH:
                 raise ProtocolError("unauthenticated bulk length")
             stop = end + 2 + length
             if size + length > self._max_bytes:
@@ -149,7 +149,7 @@ class Parser:
         return TOO_LARGE if size and not words else words
 
     def _parse_inline(self, is_authenticated: bool) -> list[bytes] | None:
-        at, most = self._at, MAX_LINE_BYTES if is_authenticated else MAX_BULK_BYTES_BEFORE_AUTH
+        at, most = self._at, MAX_LINE_BYTES if is_authenticated else MAX_BYTES_BEFORE_AUTH
         if self._data[at] == TLS_BYTE and not is_authenticated:  # the line might never end
             raise ProtocolError("this port does not use TLS; connect with redis://")
         end = self._data.find(b"\n", at, at + most)

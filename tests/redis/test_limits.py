@@ -363,9 +363,9 @@ def test_connections_without_a_password_lose_their_buffers_first(tmp_path, monke
         async with serving(tmp_path) as cluster:
             client, command = await cluster.redis(), request("SET", "k", VALUE * 50)
             client.writer.write(command[:-1])
-            for _ in range(20):
+            for _ in range(60):
                 stranger = await cluster.redis(logs_in=False)
-                stranger.writer.write(request(*[VALUE] * 10)[:-1])
+                stranger.writer.write(request(b"x" * 16_380)[:-1])
             await asyncio.sleep(0.1)
             assert cluster.server().disconnects["memory"] > 10
             client.writer.write(command[-1:])

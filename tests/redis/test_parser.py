@@ -106,6 +106,7 @@ def test_damaged_input_gives_the_same_commands_and_error_in_any_chunks(is_authen
         (b"a" * 16 * KIB, False, "too big inline request"),
         (b"*11\r\n", False, "unauthenticated multibulk length"),
         (b"*1\r\n$16385\r\n", False, "unauthenticated bulk length"),
+        (request(b"x" * 9000, b"x" * 9000), False, "unauthenticated bulk length"),
         (b"\x16", False, "this port does not use TLS; connect with redis://"),
     ],
     ids=lambda one: repr(one)[:24],
