@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -86,6 +87,11 @@ def _encode(command: Command) -> bytes:
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(one), one) for one in words)
 
 
+def check_redis(history: ExactHistory, failures: Iterable[str]) -> tuple[Verdict, ...]:
+    unnoticed = tuple(unnoticed_writes(history))
+    return Verdict("watches_notice", unnoticed), Verdict("redis_answers", tuple(failures))
+
+
 class RedisWorkload:
     def __init__(self, cluster: SimCluster, exact: ExactWorkload) -> None:
         self._cluster, self._plan, self._exact = cluster, cluster.plan, exact
@@ -116,10 +122,7 @@ class RedisWorkload:
         history = self._exact.history
         # A wrong system clock lets owners remove at once the tombstone that records a change.
         must_notice = history.must_hold and self._plan.skew_ms < ID_RETENTION_MS
-        return (
-            Verdict("watches_notice", tuple(unnoticed_writes(history)) if must_notice else ()),
-            Verdict("redis_answers", tuple(self._failures)),
-        )
+        return check_redis(history if must_notice else ExactHistory(), self._failures)
 
     def _commands(self, worker: RedisWorker, history: ExactHistory) -> RedisCommands:
         ttl_share = self._plan.exact_ttl_share

@@ -270,7 +270,7 @@ def test_known_histories(name: str) -> None:
 def naive(history: list[Operation]) -> bool:
     """Return whether the history is linearizable, by trying every order of its operations.
 
-    A state is (value, version, earliest expiry time, time of the last step).
+    A state is (value, version, earliest expiry time, whether the last step was by Redis, its time).
     """
     history = [one for one in history if one.end is not NOT_DONE]
     numbers = [n for one in history for n in (one.version, one.condition) if n is not None]
@@ -280,15 +280,15 @@ def naive(history: list[Operation]) -> bool:
         if all(one.end in (UNKNOWN, IN_TIME) for one in left):
             return bool(states)
         states = states | {
-            (None, more, inf, max(now, ends))
-            for value, version, ends, now in states
+            (None, more, inf, False, max(now, ends))
+            for value, version, ends, _, now in states
             if value is not None and ends < inf
             for more in range(version + 1, top)
         }
         for one in left:
             until = inf if one.end is UNKNOWN or one.answered is None else one.answered
             after = {
-                (*state, max(now, one.called))
+                (*state, one.is_redis, max(now, one.called))
                 for *before, now in states
                 if max(now, one.called) <= until
                 for state in steps(one, *before, top)
@@ -297,13 +297,17 @@ def naive(history: list[Operation]) -> bool:
                 return True
         return False
 
-    return explains(history, {(None, 0, inf, -inf)})
+    return explains(history, {(None, 0, inf, False, -inf)})
 
 
-def steps(one: Operation, value, version: int, ends: float, top: int) -> Iterator[tuple]:
+def steps(
+    one: Operation, value, version: int, ends: float, follows_redis: bool, top: int
+) -> Iterator[tuple]:
     """Yield each (value, version, expiry) that can follow the operation and fits its result."""
     seen = 0 if value is None else version
     fits = one.condition in (None, seen)
+    if one.condition == IF_PRESENT:
+        fits = value is not None and one.expected in (None, value)
     is_number = value is None or (value.isdigit() and len(value) < 19)
     if one.end in (REFUSED, NO_NUMBER) or one.kind is Kind.GET:
         ended = {REFUSED: not fits, NO_NUMBER: not is_number}
@@ -319,13 +323,13 @@ def steps(one: Operation, value, version: int, ends: float, top: int) -> Iterato
             yield value, one.version, ends
         return
     new_ends = one.called + one.ttl if one.ttl else inf
-    new = one.value
+    new = value if one.kind is Kind.EXPIRE else one.value
     if one.kind is Kind.ADD:
         new = str(int(value or 0) + int(one.value)).encode()
         new_ends = new_ends if value is None else ends
         if one.shown not in (None, new):
             return
-    for new_version in range(version + 1, top):
+    for new_version in range(version + (not (one.is_redis and follows_redis)), top):
         if one.version in (None, new_version):
             yield new, new_version, new_ends
 

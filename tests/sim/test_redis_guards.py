@@ -13,7 +13,8 @@ from dynamo_ray.core.redis import failures, scheduler
 from dynamo_ray.core.redis.cell import Cell
 from dynamo_ray.core.redis.jobs import Job, run_steps
 from dynamo_ray.core.redis.scheduler import Scheduler
-from dynamo_ray.redis import transactions
+from dynamo_ray.redis import connection, transactions
+from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.network import Weather
 from dynamo_ray.sim.plan import Plan
@@ -29,6 +30,17 @@ HOT = Plan(
     suspect_s=0.3,
     exact_clients=1,
     redis_clients=4,
+)
+# Fast writes, and now and then a slow message, which lets a write overtake a read.
+SLOW = replace(
+    HOT,
+    coordinators=1,
+    redis_clients=8,
+    exact_clients=3,
+    operations=20,
+    think_us=10 * MS,
+    sync_us=200,
+    weather=Weather(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
 )
 # The owners' answers do not reach the coordinators, so writes take effect unconfirmed.
 ANSWERS_ARE_HELD = tuple(
@@ -94,6 +106,22 @@ def jobs_join_reads_in_flight(patch):
         add(self, job, writes)
 
     patch.setattr(Scheduler, "add", joining)
+    patch.setattr(connection, "keys_of_gets", lambda data: None)
+
+
+def plain_gets_join_reads_in_flight(patch):
+    read, waiting = PlainGets.read, {}
+
+    def joining(self, keys, on_values):
+        def answer_all(values):
+            for caller in waiting.pop((self, *keys)):
+                caller(values)
+
+        if (self, *keys) not in waiting:
+            read(self, keys, answer_all)
+        waiting.setdefault((self, *keys), []).append(on_values)
+
+    patch.setattr(PlainGets, "read", joining)
 
 
 def refused_writes_count_as_done(patch):
@@ -115,7 +143,13 @@ GUARDS = (
         "conditional-commands",
         "a command uses only a read that was sent after it arrived",
         jobs_join_reads_in_flight,
-        replace(HOT, operations=40, weather=Weather(slow_share=0.1, slow_us=60 * MS)),
+        SLOW,
+    ),
+    Guard(
+        "conditional-commands",
+        "a plain GET uses only a read that was sent after it arrived",
+        plain_gets_join_reads_in_flight,
+        SLOW,
     ),
     Guard("conditional-commands", "EXEC checks the watched key", watch_is_not_checked),
     Guard(
