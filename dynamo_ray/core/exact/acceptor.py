@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
@@ -53,6 +53,13 @@ RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
+
+
+class Estimate(NamedTuple):
+    """An entry of `Acceptor.first_seen` that was computed from system clocks, not observed."""
+
+    since: bytes
+    seen_ms: int
 
 
 class Acceptor:
@@ -267,15 +274,26 @@ class Acceptor:
             return 0
         first = self.first_seen.get((partition, key))
         if first is None or first[0] != since:
-            seen_ms = now_ms
+            first = since, now_ms
             if is_punctual(content) and not is_new:
                 # After a restart or a move, only the wall time tells how much has passed. A lease
                 # is timed from zero instead, because a wrong system clock must not shorten it.
                 if self.wall_offset_ms is None:
                     return 0
-                seen_ms = min(now_ms, TIME.unpack_from(since)[0] - self.wall_offset_ms)
-            self.first_seen[partition, key] = first = since, seen_ms
+                seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
+                first = Estimate(since, min(now_ms, seen_ms))
+            self.first_seen[partition, key] = first
         return now_ms - first[1]
+
+    def is_estimated(self, place: KeyRef) -> bool:
+        """True if the value's age rests on system clocks, and so cannot expire it by itself."""
+        return type(self.first_seen.get(place)) is Estimate
+
+    def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
+        """Replace an estimate with what a majority says, if that makes the value younger."""
+        first = self.first_seen.get(place)
+        if type(first) is Estimate:
+            self.first_seen[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
 
     def stop_timing(self, partition: int, key: bytes) -> None:
         if self.first_seen:
@@ -326,6 +344,8 @@ class Acceptor:
             else:
                 self._promise(place, memory, ballot, encode_register(ballot, accepted, held), rows)
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
+        if self.first_seen and self.is_estimated(place):
+            age_ms = ~age_ms
         shown = None if accepted == sender_accepted or content is not None else held
         floor = memory.floor.to_bytes() if accepted == NO_BALLOT else b""
         return KeyVote(True, b"", promised, accepted, shown, age_ms, floor)

@@ -189,6 +189,7 @@ class ExactOwner:
             return self._heirs.on_peer(node, request, reply, now_ms)
         if self._proposer.has_sent(request):
             return [*self._proposer.on_peer(node, request, reply, now_ms)]
+        self._proposer.now_ms = max(self._proposer.now_ms, now_ms)  # the time of its own votes
         return self._remover.on_peer(node, request, reply)
 
     def _route_local(self, effects: Iterable[Any]) -> list[Out]:

@@ -217,6 +217,8 @@ class Proposer:
         `accepted` is the ballot in this node's register. A ballot is returned only once.
         """
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
+        if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry
+            return NO_BALLOT
         return following if after == accepted and has_lines(following, lines) else NO_BALLOT
 
     def next_ballot(self, lines: bytes) -> bytes:
@@ -442,6 +444,8 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     shown = [vote for vote in votes if vote.accepted == latest]
     # The greatest age is safe, because the value was written before any owner saw it.
     age_ms = max([vote.age_ms for vote in shown])
+    if age_ms < 0:  # all are estimates, and this is the lowest, so one wrong clock does no harm
+        age_ms = ~age_ms
     if latest != NO_BALLOT:
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
     floor = EMPTY_FLOOR

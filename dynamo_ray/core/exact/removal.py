@@ -252,6 +252,8 @@ class Remover:
             place, lines, ballot, accepted, own = batch.items[row]
             held, age_ms = latest_content([vote for vote in votes[row] if vote.done], own)
             content = expired(held) if held.is_expired(age_ms) else held
+            if content is held and self._acceptor.is_estimated(place):
+                self._acceptor.correct_estimate(place, self._proposer.now_ms - age_ms)
             items.append((place, lines, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 

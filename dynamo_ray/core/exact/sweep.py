@@ -78,8 +78,10 @@ class ExactSweeper:
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:
         if unreachable != self._unreachable:
-            self._unreachable = unreachable
-            self._ranks.clear()
+            self._unreachable, before = unreachable, self._ranks
+            self._ranks = {}
+            # Where this node has become the first owner, its keys must not wait for another one.
+            self._unseen.update(p for p, rank in before.items() if rank and self._rank(p) == 0)
         return self._step(now_ms)
 
     def on_wake(self, now_ms: int) -> list[Any]:

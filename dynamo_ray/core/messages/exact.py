@@ -126,7 +126,7 @@ class FetchedExact:
 
     KIND: ClassVar[int] = 77
     readings: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
-    ages_ms: Sequence[int]  # as in KeyVote
+    ages_ms: Sequence[int]  # as in KeyVote, but never inverted
 
 
 @value
@@ -175,7 +175,9 @@ class KeyVote(NamedTuple):
     promised: bytes = b""
     accepted: bytes = b""
     content: bytes | None = None  # the accepted content, or None if the proposer already has it
-    age_ms: int = 0  # the time since the owner first saw the write that set the value's lifetime
+    # The time since the owner first saw the write that set the value's lifetime. If the owner has
+    # estimated it from system clocks, it is inverted (~), and so negative.
+    age_ms: int = 0
     floor: bytes = b""  # the partition's floor, if the owner has accepted nothing for this key
 
 
