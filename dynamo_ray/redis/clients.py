@@ -79,7 +79,9 @@ def _name(word: bytes) -> bytes:
 
 
 def select(session: Session, words: Words) -> Reply:
-    if integer(words[1]) != 0:
+    # Some clients ignore the error, and would then write to database 0, or even flush it.
+    session.has_database = integer(words[1]) == 0
+    if not session.has_database:
         raise CommandError(ONE_DATABASE)
     return OK
 

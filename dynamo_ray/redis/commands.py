@@ -52,6 +52,11 @@ class Command(NamedTuple):
     keys: tuple[int, int, int] = NO_KEYS
     """The positions of the first and the last key, and the distance between keys."""
 
+    @property
+    def is_on_keys(self) -> bool:
+        """True if the command consists of steps on the keys at the positions `keys`."""
+        return self.role in (Role.STEP, Role.PLAN) and self.keys != NO_KEYS
+
     def accepts(self, words: Words) -> bool:
         return len(words) == self.arity or len(words) >= -self.arity > 0
 

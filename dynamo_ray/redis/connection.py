@@ -159,8 +159,9 @@ class Connection(asyncio.Protocol):
         ):
             self._count_memory()
         elif not (self._is_busy or self._transport.is_closing() or session.muted_replies):
-            is_ready = session.is_authenticated and self._parser.is_between_commands
-            self._is_plain = is_ready and self._last_reply_bytes < SMALL_BYTES
+            is_ready = session.is_authenticated and session.has_database
+            has_small_values = self._last_reply_bytes < SMALL_BYTES
+            self._is_plain = is_ready and has_small_values and self._parser.is_between_commands
 
     def _next_command(self) -> Words | None:
         words, self._next = self._next, None

@@ -11,23 +11,23 @@ from typing import Any, NewType
 from lupa import lua51
 
 from dynamo_ray import runtime
-from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead
+from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead, Refusal
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.introspection import REDIS_VERSION
 from dynamo_ray.redis.lua_values import ConversionError, LuaValues
+from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import Reply, text_of
+from dynamo_ray.redis.scripts import MAX_CPU_S, CpuBudget
 
 Script = NewType("Script", object)
 Call = Callable[[Words], Reply]
 MAX_MEMORY_BYTES = 64 * 1024 * 1024
-# A script blocks its coordinator. After one was stopped, others get less time for a while, so that
-# a pipeline of such scripts cannot block it for long.
-MAX_CPU_S, SHORT_CPU_S, SHORT_FOR_S = 0.25, 0.005, 1.0
-MAX_CHECKS = 100_000  # a second limit, for the simulator, in which computing takes no time
+MAX_CHECKS = 100_000  # a second limit on time, for the simulator, in which computing takes none
 STOPPED = (
-    f"ERR the script used more than {MAX_CPU_S} s or {MAX_MEMORY_BYTES >> 20} MiB, and was stopped"
-    " without effect; move the work to the client"
+    f"ERR the script, or those of its transaction, used more than {MAX_CPU_S} s or"
+    f" {MAX_MEMORY_BYTES >> 20} MiB; move the work to the client"
 )
+NO_EFFECT = " (the script had no effect)"
 OUT_OF_MEMORY = b"not enough memory"
 # The flags that change nothing here.
 _SHEBANG = re.compile(
@@ -58,15 +58,15 @@ class Interpreter:
         imports = (
             self._call_command,
             self._is_overdue,
+            self._refuse,
             *functions,
             values.null,
             REDIS_VERSION.encode(),
         )
         self._compile, self._run = self._lua.execute(source, *imports, name="@sandbox")
         self._call: Call | None = None
-        self._needed: NeedsRead | None = None
-        self._is_stopped = False
-        self._checks, self._cpu_limit, self._short_until = 0, 0.0, 0.0
+        self._stop: Refusal | NeedsRead | None = None  # why the running script must stop
+        self._checks, self._cpu_limit = 0, 0.0
 
     def compile(self, source: bytes) -> Script:
         if source.startswith(b"#!"):
@@ -86,30 +86,36 @@ class Interpreter:
         return Script(script)
 
     def run(
-        self, script: Script, keys: Words, arguments: Words, cell: Cell | None, call: Call
+        self,
+        script: Script,
+        keys: Words,
+        arguments: Words,
+        cell: Cell | None,
+        call: Call,
+        budget: CpuBudget,
     ) -> Reply:
         """Run a script and return its reply. `call` runs the script's commands on `cell`.
 
-        As in Redis, the writes of a script that fails stay. Those of a stopped script do not.
+        As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
+        uses something unsupported, is stopped without effect, and cannot catch that.
         """
         saved = None if cell is None else cell.save()
-        is_short = runtime.monotonic() < self._short_until
-        self._cpu_limit = runtime.thread_s() + (SHORT_CPU_S if is_short else MAX_CPU_S)
-        self._call, self._needed, self._is_stopped, self._checks = call, None, False, 0
-        try:
-            reply = self._run_with_limits(script, keys, arguments)
-        except ConversionError as error:
-            reply = CommandError(f"ERR the script's reply is invalid: {error}")
-        self._call = None
-        if self._needed is not None:
-            raise self._needed
-        if not self._is_stopped:
+        self._cpu_limit = runtime.thread_s() + budget.left_s
+        self._call, self._stop, self._checks = call, None, 0
+        reply = None if self._is_overdue() else self._run_with_limits(script, keys, arguments)
+        budget.left_s = self._cpu_limit - runtime.thread_s()
+        self._call, stop = None, self._take_stop()
+        if stop is None:
             return reply
-        self._short_until = runtime.monotonic() + SHORT_FOR_S
-        self._collect_garbage()
+        if isinstance(stop, NeedsRead):
+            raise stop
         if cell is not None and saved is not None:
             cell.restore(saved)
-        return CommandError(STOPPED)
+        return CommandError(f"{stop}{NO_EFFECT}")
+
+    def _take_stop(self) -> Refusal | NeedsRead | None:
+        stop, self._stop = self._stop, None
+        return stop
 
     def _run_with_limits(self, script: Script, keys: Words, arguments: Words) -> Reply:
         tables = self._lua.table_from(keys), self._lua.table_from(arguments)
@@ -120,10 +126,16 @@ class Interpreter:
             is_ok, result = False, OUT_OF_MEMORY
         finally:
             self._limit_memory(False)
-        if self._is_stopped or (not is_ok and result == OUT_OF_MEMORY):
-            self._is_stopped = True
+        if self._stop is None and not is_ok and result == OUT_OF_MEMORY:
+            self._stop = Refusal(STOPPED)
+        if self._stop is not None:
+            self._collect_garbage()
             return None
-        return self._values.to_reply(result) if is_ok else self._values.to_error(result)
+        try:
+            return self._values.to_reply(result) if is_ok else self._values.to_error(result)
+        except ConversionError as error:
+            self._stop = Refusal(f"ERR the script's reply is invalid: {error}")
+            return None
 
     def _limit_memory(self, is_limited: bool) -> None:
         # Only Lua code may hit the limit. In Python's calls to Lua, that would abort the process.
@@ -132,8 +144,13 @@ class Interpreter:
     def _is_overdue(self) -> bool:
         self._checks += 1
         if self._checks > MAX_CHECKS or runtime.thread_s() > self._cpu_limit:
-            self._is_stopped = True
-        return self._is_stopped or self._needed is not None
+            self._stop = self._stop or Refusal(STOPPED)
+        return self._stop is not None
+
+    def _refuse(self, feature: bytes) -> None:
+        """Stop the script, because it uses a feature of Redis' Lua that is missing here."""
+        reason = "scripts have only the libraries redis, cjson, math, string and table, in RESP2"
+        self._stop = self._stop or unsupported(text_of(feature), f"{reason}; do without it")
 
     def _call_command(self, *arguments: Any) -> Any:
         self._limit_memory(False)
@@ -147,11 +164,11 @@ class Interpreter:
             return CommandError(STOPPED)
         try:
             return self._call(self._values.to_words(arguments))
+        except (Refusal, NeedsRead) as stop:
+            self._stop = stop
+            return CommandError(STOPPED)
         except CommandError as error:
             return error
-        except NeedsRead as needed:
-            self._needed = needed
-            return CommandError(STOPPED)
 
     def _wrap(self, function: Callable[[Any], Any]) -> Callable[..., tuple[bool, Any]]:
         """Adapt a function to `checked` in sandbox.lua."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from decimal import Decimal
 from typing import Any
 
 from lupa import lua51
@@ -152,4 +153,7 @@ class LuaValues:
 
 def _number_text(number: float) -> bytes:
     is_integer = abs(number) < 2**63 and number == int(number)
-    return b"%d" % number if is_integer else repr(float(number)).encode()
+    if is_integer:
+        return b"%d" % number
+    shortest = repr(float(number))
+    return (f"{Decimal(shortest):f}" if 1e-6 <= abs(number) < 1 else shortest).encode()

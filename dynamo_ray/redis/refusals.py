@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.redis.cell import CommandError, Refusal
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.replies import text_of
 
 ONE_DATABASE = (
     "ERR DB index is out of range, because dynamo_ray has only database 0; use that, with a key"
     " prefix for each program"
+)
+WRONG_DATABASE = (
+    "ERR this connection has asked for a database other than 0, which does not exist; remove the"
+    " number from the URL, or send SELECT 0"
 )
 _ONLY_STRINGS = "only strings are stored; "
 _GROUPS = {
@@ -48,7 +52,7 @@ _GROUPS = {
         "DUMP MEMORY MIGRATE OBJECT RESTORE"
     ),
     "every coordinator serves all keys; connect as to a single Redis, without cluster mode": (
-        "ASKING CLUSTER READONLY READWRITE SENTINEL"
+        "ASKING CLUSTER SENTINEL"
     ),
     "every write is replicated and fsynced already; see `dynamo-ray backup` for backups": (
         "BGREWRITEAOF BGSAVE FAILOVER LASTSAVE PSYNC REPLCONF REPLICAOF SAVE SLAVEOF SYNC WAITAOF"
@@ -60,8 +64,8 @@ _GROUPS = {
 REASONS = {name.encode(): reason for reason, names in _GROUPS.items() for name in names.split()}
 
 
-def unsupported(name: str, reason: str) -> CommandError:
-    return CommandError(f"ERR {name} is not supported by dynamo_ray, because {reason}")
+def unsupported(name: str, reason: str) -> Refusal:
+    return Refusal(f"ERR {name} is not supported by dynamo_ray, because {reason}")
 
 
 def unknown(words: Words) -> CommandError:
@@ -69,6 +73,8 @@ def unknown(words: Words) -> CommandError:
     name = words[0][:128].upper()
     if name in REASONS:
         return unsupported(name.decode(), REASONS[name])
+    if name in (b"READONLY", b"READWRITE"):  # redis-cli ignores exactly this error
+        return CommandError("ERR This instance has cluster support disabled")
     if b"." in name:
         return unsupported(text_of(name), "it has no modules; use Redis itself for them")
     # Clients recognise this wording, for example to fall back to an older command.

@@ -1,7 +1,7 @@
 -- The environment of clients' scripts. It gives them no access to Python, files or other scripts.
 -- lua.py runs this file once, and gets the functions `compile` and `run`.
 
-local call_command, is_overdue, sha1hex, json_encode, json_decode, NULL, REDIS_VERSION = ...
+local call_command, is_overdue, refuse, sha1hex, json_encode, json_decode, NULL, REDIS_VERSION = ...
 local MAX_UNPACKED = 8000
 local INSTRUCTIONS_PER_CHECK = 500
 local ONLY_IN_REDIS = {
@@ -20,10 +20,13 @@ local function read_only(fields, on_missing)
   return view
 end
 
+local function unsupported(feature)
+  refuse(feature)
+  error("the script has been stopped", 0)
+end
+
 local function unsupported_in(library)
-  return function(_, name)
-    error(library .. "." .. tostring(name) .. " is not supported by dynamo_ray; do without it", 2)
-  end
+  return function(_, name) unsupported(library .. "." .. tostring(name)) end
 end
 
 local function copy_of(library)
@@ -93,7 +96,7 @@ local globals = {
     status_reply = function(text) return {ok = text} end,
     sha1hex = checked(sha1hex),
     setresp = function(version)
-      if version ~= 2 then error("scripts get replies in RESP2 here; remove redis.setresp", 2) end
+      if version ~= 2 then unsupported("redis.setresp(3)") end
     end,
     replicate_commands = function() return true end,
     log = function() end,
@@ -105,9 +108,8 @@ globals.server = globals.redis
 
 local environment = setmetatable({}, {
   __index = read_only(globals, function(_, name)
-    local hint = ONLY_IN_REDIS[name] and "; here scripts have redis, cjson, math, string and table"
-    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'" ..
-      (hint or ""), 2)
+    if ONLY_IN_REDIS[name] then unsupported(name) end
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end),
   __newindex = function() error("Attempt to modify a readonly table", 2) end,
 })

@@ -21,10 +21,18 @@ if TYPE_CHECKING:
 
 MAX_SCRIPTS, MAX_SOURCE_BYTES = 2000, 2 * 1024 * 1024  # of all cached scripts together
 MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
+MAX_CPU_S = 0.25
 NO_LUA = (
     "ERR scripts need the package lupa; run `pip install 'dynamo-ray[lua]'` on every machine of"
     " the cluster"
 )
+
+
+class CpuBudget:
+    """The CPU time that is left for a command's scripts, which block their coordinator."""
+
+    def __init__(self) -> None:
+        self.left_s = MAX_CPU_S
 
 
 def has_lua() -> bool:
@@ -91,11 +99,13 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         reason = "keys cannot change together; keep the data in one value"
         raise unsupported("A script with several keys", reason)
 
+    budget = session.script_budget or CpuBudget()
+
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
             cell.require_read()  # a command's shortcut cannot stand for the whole script
         call = partial(session.run_in_script, cell, may_write)
-        return cache.interpreter.run(compiled, keys, arguments, cell, call)
+        return cache.interpreter.run(compiled, keys, arguments, cell, call, budget)
 
     return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), lambda _: run(None))
 

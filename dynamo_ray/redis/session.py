@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
-from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal, size_problem
 from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.redis import refusals
 from dynamo_ray.redis.arguments import wrong_arity
@@ -15,6 +15,7 @@ from dynamo_ray.redis.commands import COMMANDS, Command, Role
 from dynamo_ray.redis.parser import TOO_LARGE
 from dynamo_ray.redis.plans import Plan, constant
 from dynamo_ray.redis.replies import Reply
+from dynamo_ray.redis.scripts import CpuBudget
 from dynamo_ray.redis.transactions import Transaction, Watch
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the password."
 BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
+WITHOUT_DATABASE = BEFORE_AUTH | {"select", "ping", "echo", "client", "command", "info"}
 STEP, PLAN = Role.STEP, Role.PLAN
 IN_SCRIPTS = frozenset({"ping", "echo", "time"})  # besides the commands that name keys
 
@@ -34,10 +36,14 @@ class Session:
         self.began = runtime.monotonic()
         self.library: dict[bytes, bytes] = {}
         self.has_quit = False
+        self.script_budget: CpuBudget | None = None
+        """The budget that the scripts of a transaction share, while EXEC plans them."""
         self.reset()
 
     def reset(self) -> None:
         self.is_authenticated = False
+        self.has_database = True
+        """False after a SELECT of a database that does not exist."""
         self.protocol = 2
         self.name = b""
         self.transaction: Transaction | None = None
@@ -53,13 +59,15 @@ class Session:
     def may_overlap(self, words: Words) -> bool:
         """Return whether a command may begin while earlier commands on keys are in flight."""
         command = COMMANDS.get(words[0].upper())
-        return command is not None and command.role in (STEP, PLAN) and self.transaction is None
+        # Scripts name no keys in the table. They run one by one, so that others get their turn.
+        return command is not None and command.is_on_keys and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
         """Begin a command. Return its reply, its Plan, or a coroutine that returns the reply."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
-            if command is None or not command.accepts(words) or not self.is_authenticated:
+            is_ready = self.is_authenticated and self.has_database
+            if command is None or not command.accepts(words) or not is_ready:
                 command = self._checked(command, words)
             self.server.commands[command.name] += 1
             if self.transaction is not None and command.role is not Role.CONTROL:
@@ -77,11 +85,8 @@ class Session:
     def run_in_script(self, cell: Cell | None, may_write: bool, words: Words) -> Reply:
         """Run a script's command on the cell of the script's key. Raises CommandError."""
         command = self._checked(COMMANDS.get(words[0].upper()), words)
-        if (
-            not (command.role in (STEP, PLAN) and command.keys[0])
-            and command.name not in IN_SCRIPTS
-        ):
-            raise CommandError(
+        if not command.is_on_keys and command.name not in IN_SCRIPTS:
+            raise Refusal(
                 f"ERR This Redis command is not allowed from script: send {command.name.upper()}"
                 " from the client instead"
             )
@@ -91,7 +96,7 @@ class Session:
         replies = []
         for step in steps:
             if cell is None or step.key != cell.key:
-                raise CommandError(
+                raise Refusal(
                     "ERR a script may use only one key, which it must get as KEYS[1]; keep the"
                     " data in one value"
                 )
@@ -110,6 +115,8 @@ class Session:
             raise refusals.unknown(words)
         if not command.accepts(words):
             raise wrong_arity(command.name)
+        if not self.has_database and command.name not in WITHOUT_DATABASE:
+            raise CommandError(refusals.WRONG_DATABASE)
         return command
 
     def _queue(self, transaction: Transaction, command: Command, words: Words) -> Reply:
@@ -119,6 +126,11 @@ class Session:
                 f"ERR {command.name.upper()} cannot be part of a transaction here; send it before"
                 " MULTI or after EXEC"
             )
+        if command.name == "select" and words[1] != b"0":
+            raise CommandError(refusals.ONE_DATABASE)
+        if command.role is STEP and command.writes:
+            if problem := size_problem(self.server.settings.limits, words[1], max(map(len, words))):
+                raise Refusal(problem)
         return transaction.add(partial(self._plan, command, words), words)
 
     def _plan(self, command: Command, words: Words) -> Plan:
@@ -126,6 +138,8 @@ class Session:
             return Plan((Step(words[1], command.function, words, command.writes),))
         if command.role is PLAN:
             plan: Plan | CommandError = self._call(command, words)
+            if isinstance(plan, Refusal):
+                raise plan
             return constant(plan) if isinstance(plan, CommandError) else plan
         return Plan((), lambda _: self._call(command, words))
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from dynamo_ray.core.messages.exact import IF_PRESENT, Kind
-from dynamo_ray.core.redis.cell import KEEP, Cell, CommandError, Write, size_problem
+from dynamo_ray.core.redis.cell import KEEP, Cell, CommandError, Refusal, Write, size_problem
 from dynamo_ray.core.redis.jobs import Step, StepFunction, Words
 from dynamo_ray.redis.arguments import SYNTAX, integer, name_of, wrong_arity
 from dynamo_ray.redis.expiry import UNITS, future_expiry
@@ -179,14 +179,14 @@ def mset(session: Session, words: Words) -> Plan:
     steps = []
     for key, value in _pairs(words):
         if problem := size_problem(session.server.settings.limits, key, len(value)):
-            raise CommandError(problem)  # before any key is written
+            raise Refusal(problem)  # before any key is written
         steps.append(Step(key, set_, (b"SET", key, value), True))
     return for_keys(steps, lambda _: OK)
 
 
 def msetnx(session: Session, words: Words) -> Plan:
     if len({key for key, _ in _pairs(words)}) > 1:
-        raise CommandError(
+        raise Refusal(
             "ERR MSETNX of several keys is not supported, because keys cannot change together;"
             " use SET with NX for each key"
         )

@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal
 from dynamo_ray.core.redis.jobs import Step, Words, run_steps
 from dynamo_ray.redis.parser import WORD_OVERHEAD
 from dynamo_ray.redis.plans import Plan, join_all
 from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
+from dynamo_ray.redis.scripts import CpuBudget
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.session import Session
@@ -31,6 +32,10 @@ ONE_KEY = (
 class Watch(NamedTuple):
     key: bytes
     revision: int
+
+
+# A client that has not waited for the error of a WATCH must not get an unguarded transaction.
+FAILED_WATCH = Watch(b"", 0)
 
 
 class Transaction:
@@ -80,12 +85,14 @@ def unwatch(session: Session, words: Words) -> Reply:
 async def watch(session: Session, words: Words) -> Reply:
     if session.transaction is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
-    key = words[1] if session.watch is None else session.watch.key
+    watched = None if session.watch is FAILED_WATCH else session.watch
+    key, session.watch = words[1] if watched is None else watched.key, FAILED_WATCH
     if set(words[1:]) != {key}:
         raise CommandError(f"ERR {ONE_KEY}")
-    if session.watch is None:
+    if watched is None:
         (revision,) = await session.server.store.results([Step(key, _revision, (), False)])
-        session.watch = Watch(key, revision)
+        watched = Watch(key, revision)
+    session.watch = watched
     return OK
 
 
@@ -100,7 +107,15 @@ def exec_(session: Session, words: Words) -> Plan:
     session.transaction = session.watch = None
     if transaction.has_failed:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    plans = [plan() for plan in transaction.queued]
+    if watched is FAILED_WATCH:
+        raise CommandError("EXECABORT the WATCH before this transaction has failed; repeat both")
+    session.script_budget = CpuBudget()
+    try:
+        plans = [plan() for plan in transaction.queued]
+    except Refusal as refusal:
+        raise CommandError(f"EXECABORT {str(refusal).removeprefix('ERR ')}") from None
+    finally:
+        session.script_budget = None
     steps = [step for plan in plans for step in plan.steps]
     if watched is None:
         return Plan(steps, partial(join_all, plans))

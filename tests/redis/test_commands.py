@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.redis.commands import COMMANDS
 from dynamo_ray.redis.plain_gets import MAX_GETS, keys_of_gets
-from dynamo_ray.redis.refusals import REASONS
+from dynamo_ray.redis.refusals import REASONS, WRONG_DATABASE
 from tests.redis.harness import Error, request, serving
 from tests.server.loopback import run
 
@@ -54,7 +54,6 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
         "HSET a f v": "one key per field",
         "RENAME a b": "use COPY",
         "MSETNX b 1 c 2": "use SET with NX",
-        "SELECT 1": "key prefix",
         "COPY a b DB 1": "key prefix",
         "WATCH a b": "keep the data in one value",
         "EVAL 'return 1' 2 a b": "keep the data in one value",
@@ -76,6 +75,38 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
                 reply = await redis(line)
                 assert isinstance(reply, Error) and advice in reply, line[:50]
             assert await redis.pipeline("KEYS *", "GET a") == [[b"a"], b"1"]
+
+    run(scenario())
+
+
+def test_connection_that_selected_another_database_cannot_touch_database_0(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            assert "key prefix" in (await redis.pipeline("SET a 1", "SELECT 1"))[1]
+            for line in ("FLUSHDB", "GET a", "SET a 2", "MULTI", "EVAL 'return 1' 0"):
+                assert await redis(line) == WRONG_DATABASE
+            assert await redis.pipeline("PING", "SELECT 0", "GET a") == ["PONG", "OK", b"1"]
+
+    run(scenario())
+
+
+def test_script_that_uses_something_unsupported_has_no_effect_even_if_it_catches_errors(tmp_path):
+    endings = [
+        "redis.pcall('incr', KEYS[1] .. ':other')",
+        "redis.pcall('publish', 'news', 1)",
+        "redis.pcall('keys', '*')",
+        "redis.pcall('setrange', KEYS[1], 2^20, 'x')",
+        "pcall(function() return bit.band(1, 1) end)",
+        "return {double = 1.5}",
+    ]
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            for ending in endings:
+                reply = await redis("EVAL", f"redis.call('incr', KEYS[1]) {ending}", 1, "a")
+                assert reply.endswith("(the script had no effect)") and await redis("DBSIZE") == 0
 
     run(scenario())
 

@@ -6,6 +6,9 @@ import asyncio
 
 import pytest
 
+from dynamo_ray import runtime
+from dynamo_ray.core.exact.ballots import content_in
+from dynamo_ray.core.exact.content import last_write_ms
 from dynamo_ray.core.redis import jobs
 from tests.redis.harness import Error, serving
 from tests.server.loopback import run
@@ -96,7 +99,15 @@ def test_transaction_that_cannot_be_atomic_is_refused_whole(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
-            for lines in (["WATCH a", "MULTI", "SET b 1"], ["MULTI", "FLUSHDB"]):
+            for lines in (
+                ["WATCH a", "MULTI", "SET b 1"],
+                ["WATCH a b", "MULTI"],
+                ["MULTI", "FLUSHDB"],
+                ["MULTI", "SELECT 1"],
+                ["MULTI", f"SET b {'v' * (2**20 + 1)}"],
+                ["MULTI", "EVAL 'return 1' 2 a b"],
+                ["MULTI", "MSETNX b 1 c 1"],
+            ):
                 assert (await redis.pipeline(*lines, "SET a 1", "EXEC"))[-1].code == "EXECABORT"
             assert await redis("DBSIZE") == 0
 
@@ -107,7 +118,7 @@ def test_failed_command_of_a_transaction_leaves_the_others_in_effect(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
-            lines = "SET a x", "INCR a", "MSET a 1 b", "SELECT 2", "APPEND a y"
+            lines = "SET a x", "INCR a", "MSET a 1 b", "PING a b", "APPEND a y"
             *_, replies = await redis.pipeline("MULTI", *lines, "EXEC")
             assert [isinstance(reply, Error) for reply in replies] == [0, 1, 1, 1, 0]
             assert await redis("GET a") == b"xy"
@@ -124,6 +135,32 @@ def test_transaction_that_copies_too_much_has_no_effect(tmp_path, monkeypatch):
             await redis("SET a", "v" * 100)
             *_, replies = await redis.pipeline("MULTI", *["APPEND a v"] * 20, "EXEC")
             assert set(replies) == {jobs.TOO_MUCH_WORK} and await redis("STRLEN a") == 100
+
+    run(scenario())
+
+
+def test_pipelined_scripts_run_one_by_one(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, exact = await cluster.redis(), (await cluster.connect()).exact
+            await redis.pipeline(*[f'EVAL "{ADD_ONE}" 1 n'] * 5)
+            assert (await exact.get("n")).version == 5
+
+    run(scenario())
+
+
+def test_client_with_a_fast_clock_affects_only_the_keys_that_it_writes(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, client = await cluster.redis(), await cluster.connect()
+            client._shared.exact_writes._clock._ahead_ms = 3_600_000
+            for _ in range(2):
+                await client.exact.add("shared")
+            assert await redis("INCR shared") == 3
+            await redis("SET other 1")
+            registers = cluster.nodes[cluster.owners_of(b"other")[0]].node.exact.registers
+            (register,) = [held[b"other"] for held in registers.maps if b"other" in held]
+            assert last_write_ms(content_in(register)) <= runtime.wall_ms()
 
     run(scenario())
 

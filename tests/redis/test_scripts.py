@@ -14,16 +14,16 @@ from dynamo_ray.redis.scripts import ScriptCache
 
 @pytest.fixture
 def evaluate(monkeypatch):
-    monkeypatch.setattr(lua, "MAX_CPU_S", 0.05)
-    monkeypatch.setattr(lua, "SHORT_FOR_S", 0)
+    monkeypatch.setattr(scripts, "MAX_CPU_S", 0.1)
     interpreter = lua.Interpreter()
 
-    def evaluate(source, cell=None):
+    def evaluate(source, cell=None, budget=None):
         def call(words):
             cell.put(words[-1])
 
         try:
-            return interpreter.run(interpreter.compile(source.encode()), [b"k"], [], cell, call)
+            script = interpreter.compile(source.encode())
+            return interpreter.run(script, [b"k"], [], cell, call, budget or scripts.CpuBudget())
         except CommandError as error:
             return error
 
@@ -46,7 +46,8 @@ ENDLESS = [
 def test_script_over_its_limits_is_stopped_without_effect(evaluate, source):
     cell = Cell(b"k", Limits(), 1000, b"old", 1)
     reply = evaluate(f"redis.call('set', KEYS[1], 'new') {source}", cell)
-    assert str(reply) == lua.STOPPED and (cell.value, cell.is_changed) == (b"old", False)
+    assert str(reply) == lua.STOPPED + lua.NO_EFFECT
+    assert (cell.value, cell.is_changed) == (b"old", False)
     assert evaluate("return #string.rep('x', 2^20)") == 2**20
 
 
@@ -71,6 +72,13 @@ def test_value_without_a_counterpart_gives_an_error(evaluate, source):
     assert evaluate("return 1") == 1
 
 
+def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
+    budget = scripts.CpuBudget()
+    assert evaluate("return 1", budget=budget) == 1
+    for source in ("while true do end", "return 1"):
+        assert str(evaluate(source, budget=budget)).startswith(lua.STOPPED)
+
+
 def test_metamethods_of_a_reply_do_not_run(evaluate):
     assert evaluate("return setmetatable({7}, {__index = function() while true do end end})") == [7]
 
@@ -79,7 +87,8 @@ def test_metamethods_of_a_reply_do_not_run(evaluate):
     "name", "python os io debug require load loadstring dofile setfenv getfenv _G coroutine".split()
 )
 def test_script_has_no_access_to_the_process(evaluate, name):
-    assert f"nonexistent global variable '{name}'" in str(evaluate(f"return {name}"))
+    error = str(evaluate(f"return {name}"))
+    assert f"nonexistent global variable '{name}'" in error or f"{name} is not supported" in error
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,10 @@ class CommandError(Exception):
     """An error reply. Its text begins with a Redis error code, such as ERR."""
 
 
+class Refusal(CommandError):
+    """An error for something that Redis would do. It cancels a whole script or transaction."""
+
+
 class Write(NamedTuple):
     """An operation that changes an exact key. `expiry_ms` is a Unix time, 0 for never, or KEEP."""
 
@@ -39,8 +43,7 @@ class NeedsRead(Exception):
     `shortcut` is an operation with which the key's owners can run the whole command instead.
     """
 
-    def __init__(self, kind: Kind = Kind.GET, shortcut: Write | None = None) -> None:
-        self.kind = kind
+    def __init__(self, shortcut: Write | None = None) -> None:
         self.shortcut = shortcut
 
 
@@ -134,7 +137,7 @@ class Cell:
         if self.left_ms is None:
             return None
         if self._knowledge != INSPECTED and not self._has_new_expiry:
-            raise NeedsRead(Kind.INSPECT)  # a get gives it only to within a few ms
+            raise NeedsRead  # a get gives it only to within a few ms
         return self._expiry_ms
 
     @property
@@ -143,7 +146,7 @@ class Cell:
         if self.is_changed:
             return None
         if self.value is None and self._knowledge != INSPECTED:
-            raise NeedsRead(Kind.INSPECT)  # a get shows version 0 for every absent key
+            raise NeedsRead  # a get shows version 0 for every absent key
         return self._condition
 
     # ---- changing
@@ -155,11 +158,11 @@ class Cell:
         shortcut's condition was met.
         """
         if self._knowledge == UNREAD and not self.is_changed:
-            raise NeedsRead(shortcut=shortcut)
+            raise NeedsRead(shortcut)
 
     def check_size(self, value_bytes: int) -> None:
         if problem := size_problem(self._limits, self.key, value_bytes):
-            raise CommandError(problem)
+            raise Refusal(problem)
 
     def put(self, value: bytes, expiry_ms: int = 0) -> None:
         """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""

@@ -55,7 +55,7 @@ def run_steps(cell: Cell, steps: Sequence[Step]) -> list[Any]:
 class Job:
     """One connection's steps on one key. They take effect together, at a single point in time."""
 
-    __slots__ = ("deadline", "must_read", "replies", "steps", "to", "tries")
+    __slots__ = ("deadline", "must_read", "needs_cluster_time", "replies", "steps", "to", "tries")
 
     def __init__(self, steps: Sequence[Step], to: Any, deadline: float) -> None:
         self.steps = steps
@@ -65,6 +65,8 @@ class Job:
         self.replies: list[Any] = []
         self.must_read = False
         """True if the owners could not run the job's shortcut."""
+        self.needs_cluster_time = False
+        """True if the owners have refused an operation id of the job for its timestamp."""
         self.tries = 0
 
     def fail(self, text: str) -> None:

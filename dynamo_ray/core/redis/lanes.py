@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.redis.cell import Write
 from dynamo_ray.core.redis.jobs import Job
@@ -54,8 +55,10 @@ class Request:
 class Lane:
     """A queue of rows of one kind: gets, inspections or writes (`Kind.SET`)."""
 
-    def __init__(self, kind: Kind, limits: Limits) -> None:
+    def __init__(self, kind: Kind, limits: Limits, ids: IdGenerator | None = None) -> None:
         self.kind = kind
+        self.ids = ids
+        """The source of the operation ids of writes."""
         self.rows: deque[Row] = deque()
         self._limits = limits
         self._in_flight: dict[Request, None] = {}  # oldest first

@@ -59,8 +59,12 @@ class Scheduler:
         self.finished: list[Job] = []
         self._client_id = client_id
         self._limits = limits
-        self._ids = IdGenerator(client_id)
-        self._lanes = {kind: Lane(kind, limits) for kind in (Kind.GET, Kind.INSPECT, Kind.SET)}
+        self._gets, self._inspections = Lane(Kind.GET, limits), Lane(Kind.INSPECT, limits)
+        self._writes = Lane(Kind.SET, limits, IdGenerator(client_id))
+        # An id's timestamp also dates lifetimes and tombstones. So if one key demands another time,
+        # because some client's clock is wrong, only the ids for that key are adjusted.
+        self._adjusted = Lane(Kind.SET, limits, IdGenerator(bytes(~b & 0xFF for b in client_id)))
+        self._lanes = self._gets, self._inspections, self._writes, self._adjusted
         self._readers: dict[bytes, list[Job]] = {}  # not yet in a lane
         self._writers: dict[bytes, KeyQueue] = {}
         self._with_invalid_key: list[Job] = []
@@ -96,7 +100,7 @@ class Scheduler:
             self._paused = [one for one in self._paused if one[0] > now]
             for row in due:
                 self._requeue(row)
-        gets = self._lanes[Kind.GET]
+        gets = self._gets
         if self._readers and gets.is_open(now):
             gets.rows.extend(map(Row, self._readers, self._readers.values()))
             self._readers = {}
@@ -106,7 +110,7 @@ class Scheduler:
                 keys, self._due_keys = self._due_keys, []
                 for key in keys:
                     self._begin_turn(key)
-            for lane in self._lanes.values():
+            for lane in self._lanes:
                 while lane.rows and lane.is_open(now):
                     asks += self._send(lane)
             if not self._due_keys:
@@ -114,8 +118,8 @@ class Scheduler:
 
     def wakes_at(self) -> float | None:
         times: list[float | None] = [at for at, _ in self._paused]
-        for kind, lane in self._lanes.items():
-            if lane.rows or (kind == Kind.GET and self._readers):
+        for lane in self._lanes:
+            if lane.rows or (lane is self._gets and self._readers):
                 times.append(lane.opens_at)
         return min((at for at in times if at is not None), default=None)
 
@@ -133,12 +137,13 @@ class Scheduler:
             largest = max(map(len, filter(None, reply.values)), default=0)
         codes = {failure.code for failure in failures}
         lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest)
-        self._ids.end(request.ids)
+        if lane.ids is not None:
+            lane.ids.end(request.ids)
+            if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
+                self._adjust_ids(request, reply)
         for failure in failures:
             self._on_failure(rows[failure.index], failure, lane.kind == Kind.SET)
         if isinstance(reply, ExactDone):
-            if request.ids:
-                self._ids.learn(reply.clock, wall_ms, Code.EXPIRED in codes)
             self._on_results(request, reply)
 
     # ---- turns
@@ -151,7 +156,7 @@ class Scheduler:
             row = self._without_read(key, job)
             if row is None:
                 queue.open_rows = 1
-                self._lanes[Kind.GET].rows.append(Row(key, jobs, True))
+                self._gets.rows.append(Row(key, jobs, True))
                 return
             rows.append(row)
         queue.open_rows = len(rows)
@@ -159,7 +164,7 @@ class Scheduler:
             if row.write.kind == Kind.GET:  # the job was refused for its arguments alone
                 self._finish(row)
             else:
-                self._lanes[Kind.SET].rows.append(row)
+                self._queue_write(row)
 
     def _without_read(self, key: bytes, job: Job) -> Row | None:
         """Return a row that runs the job without a read of its key, or None if there is none."""
@@ -189,6 +194,10 @@ class Scheduler:
 
     # ---- requests
 
+    def _queue_write(self, row: Row) -> None:
+        is_adjusted = any(job.needs_cluster_time for job in row.jobs)
+        (self._adjusted if is_adjusted else self._writes).rows.append(row)
+
     def _send(self, lane: Lane) -> list[Ask]:
         rows, now = lane.take(), self._now
         for row in [row for row in rows if row.jobs[0].deadline < now]:
@@ -200,17 +209,17 @@ class Scheduler:
         if not rows:
             return []
         request, keys, count = lane.begin(rows, now), [row.key for row in rows], len(rows)
-        if lane.kind != Kind.SET:
+        if lane.ids is None:
             nothing, ids = [None] * count, [b"" if lane.kind == Kind.GET else NO_ID] * count
             message = ClientExact(
                 keys, [lane.kind.value] * count, nothing, nothing, [0] * count, ids
             )
             return [Ask(request, message)]
-        request.ids = self._ids.begin(self._wall_ms, count)
+        request.ids = lane.ids.begin(self._wall_ms, count)
         kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
         ttls_ms = [_ttl_ms(expiry_ms, self._wall_ms) if expiry_ms else 0 for expiry_ms in expiries]
         fields = [*map(int, kinds)], values, conditions, ttls_ms, request.ids
-        return [Ask(request, ClientExact(keys, *fields, self._ids.settled_ms))]
+        return [Ask(request, ClientExact(keys, *fields, lane.ids.settled_ms))]
 
     def _on_results(self, request: Request, reply: ExactDone) -> None:
         kind, limits, wall_ms = request.lane.kind, self._limits, self._wall_ms
@@ -236,12 +245,12 @@ class Scheduler:
         try:
             for job in row.jobs:
                 job.replies = run_steps(cell, job.steps)
-        except NeedsRead as needed:
-            self._lanes[needed.kind].rows.append(row)
+        except NeedsRead:  # the cell has been read, so it needs what only INSPECT shows
+            self._inspections.rows.append(row)
             return
         if cell.is_changed:
             row.write = cell.write()
-            self._lanes[Kind.SET].rows.append(row)
+            self._queue_write(row)
         else:
             self._finish(row)
 
@@ -258,6 +267,13 @@ class Scheduler:
         self._finish(row)
 
     # ---- failures
+
+    def _adjust_ids(self, request: Request, reply: ExactDone) -> None:
+        assert self._adjusted.ids is not None
+        self._adjusted.ids.learn(reply.clock, self._wall_ms, is_refused=True)
+        for failure in reply.failures:
+            for job in request.rows[failure.index].jobs if failure.code == Code.EXPIRED else ():
+                job.needs_cluster_time = True
 
     def _on_failure(self, row: Row, failure: Failure, is_write: bool) -> None:
         text = error_text(failure, is_write)
@@ -299,7 +315,7 @@ class Scheduler:
             self._writers[row.key].jobs.extendleft(reversed(row.jobs))
             self._release(row.key)
         else:
-            self._lanes[Kind.GET].rows.append(row)
+            self._gets.rows.append(row)
 
 
 def _ttl_ms(expiry_ms: int, wall_ms: int) -> int:
