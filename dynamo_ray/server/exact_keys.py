@@ -21,6 +21,7 @@ from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
+from dynamo_ray.server.member import monotonic_ms, wall_ms
 from dynamo_ray.server.register_store import RegisterStore
 from dynamo_ray.storage.errors import StorageError
 
@@ -53,6 +54,7 @@ class ExactKeyDriver:
         if self._has_lost_view:
             doubted_partitions = frozenset(range(placement.ring.partitions))
         self.owner = ExactOwner(server.me, server.settings, placement, registers.maps)
+        self.owner.acceptor.wall_offset_ms = wall_ms() - monotonic_ms()
         begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
         self.blocks_view_save = self._has_lost_view and bool(begun)
         server.node.begin_exact(self.owner)

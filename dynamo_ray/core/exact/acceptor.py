@@ -83,7 +83,7 @@ class Acceptor:
         self.first_seen: dict[KeyRef, tuple[bytes, int]] = {}
         """For each value with a lifetime: the id of the write that set it, and when it was seen."""
         self.wall_offset_ms: int | None = None
-        """The wall time minus the monotonic time, or None before the first tick."""
+        """The wall time minus the monotonic time, or None until it is known."""
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
     def on_placement(self, placement: Placement) -> list[PersistVotes]:

@@ -1,0 +1,33 @@
+"""Tests that the punctual lifetimes of exact keys, new in commit 00fbb137, survive in stored data.
+
+The files in `punctual/` are those of `exact/`, after a Redis client has set the key `late` to
+expire in the year 2286, and `soon` to expire after five seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from tests.redis.harness import Error, RedisCluster
+from tests.server.loopback import run_for_real as run
+
+
+def test_punctual_lifetimes_have_continued_while_the_cluster_was_stopped(tmp_path: Path) -> None:
+    shutil.copytree(Path(__file__).parent / "punctual" / "data", tmp_path / "data")
+    stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
+    cluster = RedisCluster(stored.folder)
+    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+
+    async def scenario() -> None:
+        async with cluster, asyncio.timeout(60):
+            redis = await cluster.redis()
+            while isinstance(values := await redis("MGET late soon count"), Error):
+                await asyncio.sleep(0.02)
+            assert values == [b"v", None, b"42"]
+            assert await redis("PEXPIRETIME late") == 9999999999123
+            redis.writer.close()
+
+    run(scenario())
