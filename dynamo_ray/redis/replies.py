@@ -11,10 +11,7 @@ from dynamo_ray.core.redis.cell import CommandError
 
 Reply = Any
 MAX_REPLY_BYTES = 256 * 1024 * 1024
-TOO_LONG = (
-    f"ERR the command has run, but its reply exceeds {MAX_REPLY_BYTES >> 20} MiB;"
-    " read fewer keys at a time"
-)
+TOO_LONG = "ERR the command has run, but its reply is too large; read fewer keys at a time"
 
 
 class Status(bytes):

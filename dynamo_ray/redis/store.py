@@ -26,6 +26,8 @@ Ask = Callable[[Any, float, Callable[[Any], None]], None]
 """Takes a request, its monotonic deadline, and the callback for the coordinator's reply."""
 OnReplies = Callable[[list[Reply]], None]
 KEYS_AT_ONCE = 128  # of one command or transaction, so that other connections get their turn
+# Above this total of replies that are still being collected, the large ones among them fail.
+MAX_COLLECTED_BYTES, LARGE_BYTES = 2 * MAX_REPLY_BYTES, MAX_REPLY_BYTES // 16
 PAGE_KEYS = 1000
 PAGE_PAUSE_S = 0.1
 
@@ -36,6 +38,7 @@ class Store:
     """The shell around the scheduler of core/redis. All connections share it."""
 
     def __init__(self, ask: Ask, settings: Settings) -> None:
+        self.collected_bytes = 0
         self._ask = ask
         self._times = settings.times
         # Long enough to fail over from a hung owner twice.
@@ -168,14 +171,20 @@ class _Batch:
             self._open += 1
             self._store.add_job(steps, writes, partial(self._on_job, indexes))
         if not self._open:
+            self._store.collected_bytes -= self._size
             self._on_replies(self._replies)
 
     def _on_job(self, indexes: list[int], replies: list[Reply]) -> None:
         for at, reply in zip(indexes, replies, strict=True):
-            if type(reply) is bytes:
-                self._size += len(reply)
-                reply = reply if self._size <= MAX_REPLY_BYTES else CommandError(TOO_LONG)
-            self._replies[at] = reply
+            self._replies[at] = self._kept(reply) if type(reply) is bytes else reply
         self._open -= 1
         if not self._open:
             self.add_jobs()
+
+    def _kept(self, value: bytes) -> Reply:
+        is_crowded = self._store.collected_bytes > MAX_COLLECTED_BYTES
+        if self._size + len(value) > (LARGE_BYTES if is_crowded else MAX_REPLY_BYTES):
+            return CommandError(TOO_LONG)
+        self._size += len(value)
+        self._store.collected_bytes += len(value)
+        return value

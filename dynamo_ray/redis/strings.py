@@ -16,6 +16,7 @@ from dynamo_ray.redis.replies import OK, Reply, Status
 if TYPE_CHECKING:
     from dynamo_ray.redis.session import Session
 
+MAX_KEYS = 100_000  # planning more would block the coordinator for too long
 # A command takes at most one option of each group. The value says whether it has an argument.
 CONDITION, EXPIRY, RETURN = "condition", "expiry", "return"
 Options = Mapping[bytes, tuple[str, bool]]
@@ -172,6 +173,7 @@ def each_key(
     function: StepFunction, writes: bool, combine: Join, session: Session, words: Words
 ) -> Plan:
     """MGET, EXISTS, TOUCH, DEL and UNLINK."""
+    _check_count(len(words) - 1)
     return for_keys([Step(key, function, (), writes) for key in words[1:]], combine)
 
 
@@ -196,4 +198,10 @@ def msetnx(session: Session, words: Words) -> Plan:
 def _pairs(words: Words) -> list[tuple[bytes, bytes]]:
     if len(words) % 2 == 0:
         raise wrong_arity(name_of(words))
+    _check_count(len(words) // 2)
     return list(zip(words[1::2], words[2::2], strict=True))
+
+
+def _check_count(count: int) -> None:
+    if count > MAX_KEYS:
+        raise Refusal(f"ERR a command has up to {MAX_KEYS} keys here; split it")

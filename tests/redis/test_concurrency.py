@@ -10,6 +10,7 @@ from dynamo_ray import runtime
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import last_write_ms
 from dynamo_ray.core.redis import jobs
+from dynamo_ray.redis import store
 from tests.redis.harness import Error, serving
 from tests.server.loopback import run
 
@@ -207,5 +208,20 @@ def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
             redis = await cluster.redis()
             assert await redis("MSET", *[one for pair in values.items() for one in pair]) == "OK"
             assert await redis("MGET", *values) == list(values.values())
+
+    run(scenario())
+
+
+def test_large_replies_fail_while_too_many_are_being_collected(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "MAX_COLLECTED_BYTES", 5000)
+    monkeypatch.setattr(store, "LARGE_BYTES", 2000)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis("SET a", "v" * 1000)
+            assert await redis("MGET", *["a"] * 7) == store.TOO_LONG
+            assert len(await redis("MGET", *["a"] * 6)) == 6
+            assert cluster.server().store.collected_bytes == 0
 
     run(scenario())
