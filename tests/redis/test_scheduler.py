@@ -91,6 +91,17 @@ def test_conflict_runs_the_jobs_again_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
+def test_many_increments_are_one_write_and_become_shortcuts_after_a_conflict():
+    driver = Driver()
+    for _ in range(10):
+        driver.add("INCR a")
+    driver.answer(*driver.asks(), (End.DONE, 1, b"5"))
+    (write,) = driver.asks()
+    assert operations(write) == [(Kind.SET, b"15", 1, KEEP_TTL)]
+    driver.answer(write, (End.REFUSED, 2, b"6"))
+    assert operations(*driver.asks()) == [(Kind.ADD, b"1", IF_INTEGER, 0)] * 10
+
+
 def test_get_is_never_answered_by_a_read_that_was_sent_before_it():
     driver = Driver()
     driver.add("GET a")

@@ -30,6 +30,7 @@ from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 MAX_JOBS_PER_TURN = 128
+MAX_SHORTCUTS = 3
 # The back-off of a retry doubles from PAUSE_S. The first retries after a conflict have none.
 PAUSE_S, MAX_PAUSE_S = 0.001, 0.05
 IMMEDIATE_RETRIES = 2
@@ -152,9 +153,11 @@ class Scheduler:
         queue = self._writers[key]
         jobs = [queue.jobs.popleft() for _ in range(min(len(queue.jobs), MAX_JOBS_PER_TURN))]
         rows: list[Row] = []
+        # One read and one write cost less than many shortcuts, as long as they meet no conflict.
+        prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
         for job in jobs:
             row = self._without_read(key, job)
-            if row is None:
+            if row is None or (row.is_shortcut and prefers_read):
                 queue.open_rows = 1
                 self._gets.rows.append(Row(key, jobs, True))
                 return
