@@ -21,9 +21,11 @@ import uvloop
 
 from benchmarks.alone import SERVE, Apart, resident_bytes, run_members, serve
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import BatchError
 from dynamo_ray.server.node import NodeServer
 
 IN_FLIGHT, BATCH_KEYS, SAMPLES = 4, 64, 12
+PAUSE_S = 0.5  # after a failed write
 VALUE = bytes(100)
 
 
@@ -45,8 +47,12 @@ async def write(ttl_s: float | None, seconds: float) -> list[Sample]:
         nonlocal written
         while len(samples) <= SAMPLES:
             keys = [b"new-%012d" % next(numbers) for _ in range(BATCH_KEYS)]
-            await cluster.client.exact.put_many(dict.fromkeys(keys, VALUE), ttl_s=ttl_s)
-            written += BATCH_KEYS
+            try:
+                await cluster.client.exact.put_many(dict.fromkeys(keys, VALUE), ttl_s=ttl_s)
+                written += BATCH_KEYS
+            except BatchError as error:
+                print(f"  {error}", flush=True)
+                await asyncio.sleep(PAUSE_S)
 
     async def sampler() -> None:
         began = perf_counter()

@@ -137,6 +137,21 @@ def test_deleted_keys_leave_at_once_when_their_time_has_come(tmp_path: Path) -> 
     run(story())
 
 
+def test_backlog_is_not_piled_up_in_front_of_clients(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            await (await cluster.connect()).exact.delete_many(new_keys(1000))
+            first, _, last = cluster.owners_of(b"any")
+            await asyncio.sleep(RETENTION_S - 0.1)
+            cluster.hang(last)  # as if it were busy
+            await asyncio.sleep(0.45)
+            assert len(cluster.nodes[first].node.exact._remover._running) == sweep.REMOVALS_PER_STEP
+            cluster.wake(last)
+            await emptied(cluster, 1)
+
+    run(story())
+
+
 def test_renewed_key_has_one_entry_in_the_index(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:

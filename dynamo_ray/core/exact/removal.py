@@ -27,8 +27,6 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Forget, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused, Send
 
-MAX_IN_FLIGHT = 4096  # keys of each kind
-
 
 class Garbage(IntEnum):
     EXPIRED = 1
@@ -89,13 +87,10 @@ class Remover:
         self._page_bytes = page_bytes
         self._batches: dict[int, Batch] = {}  # by the id of the request
         self._running: set[KeyRef] = set()
-        self._in_flight: Counter[Garbage] = Counter()
+        self.in_flight: Counter[Garbage] = Counter()
         self._outcomes: dict[tuple[int, Garbage], bool] = {}
         self.old_before_ms = 0
         """A tombstone may be removed if the key's last write was before this wall time."""
-
-    def room_for(self, kind: Garbage) -> int:
-        return MAX_IN_FLIGHT - self._in_flight[kind]
 
     def take_outcomes(self) -> dict[tuple[int, Garbage], bool]:
         """Return, for each partition and kind whose rounds have ended, whether all have failed."""
@@ -108,7 +103,7 @@ class Remover:
         self._acceptor.registers.changed.update(dict.fromkeys(sorted(self._running)))
         self._batches.clear()
         self._running.clear()
-        self._in_flight.clear()
+        self.in_flight.clear()
 
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
@@ -130,7 +125,7 @@ class Remover:
         out: list[Any] = []
         for (owners, step), items in groups.items():
             self._running.update([item[0] for item in items])
-            self._in_flight[kind] += len(items)
+            self.in_flight[kind] += len(items)
             nodes = [node for node in owners if node == self._me or node not in unreachable]
             out += self._send(kind, step, nodes, items)
         return out
@@ -267,7 +262,7 @@ class Remover:
     def _end(self, batch: Batch, items: Iterable[Item], has_failed: bool) -> None:
         places = [item[0] for item in items]
         self._running.difference_update(places)
-        self._in_flight[batch.kind] -= len(places)
+        self.in_flight[batch.kind] -= len(places)
         self._acceptor.registers.changed.update(dict.fromkeys(places))
         for partition in {partition for partition, _ in places}:
             id_ = partition, batch.kind

@@ -15,6 +15,7 @@ removal keeps up with writes however busy the node is.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -35,9 +36,10 @@ from dynamo_ray.core.exact.removal import Garbage, Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Wake
 
-# Per step, at least this many keys of each kind are removed, and this many are looked at.
+# Without clients' operations, a step removes this many keys of each kind, and checks this many.
 REMOVALS_PER_STEP, CHECKS_PER_STEP = 128, 1024
 REMOVALS_PER_OPERATION = 2
+MAX_IN_FLIGHT = 4096  # keys of each kind
 PAUSE_MS, EARLY_MS = 10, 2  # between steps; how early a timer may fire
 FIRST_BACKOFF_SHARE = 64  # the pause after a failure doubles from this share of ID_RETENTION_MS
 NEVER = None, 0, 0
@@ -59,6 +61,7 @@ class ExactSweeper:
         """The partitions whose registers must still be indexed."""
         self._walking: tuple[int, list[bytes]] = 0, []
         self._operations = 0
+        self._credit: Counter[Garbage] = Counter()  # how many keys the next batch may have
         self._wake_ms: int | None = None
         self._now_ms = 0
 
@@ -102,8 +105,15 @@ class ExactSweeper:
         has_more = len(due) == max_checks or bool(self._unseen or self._walking[1])
         out: list[Any] = []
         for kind in Garbage if self._queues else ():
-            most = REMOVALS_PER_STEP + extra
-            if places := self._dequeue(kind, min(most, self._remover.room_for(kind))):
+            self._credit[kind] += extra
+            in_flight = self._remover.in_flight[kind]
+            # Unless clients' operations call for more, wait for the last batch to finish. Otherwise
+            # a backlog would fill the queues of busy owners, and clients would time out behind it.
+            if in_flight and self._credit[kind] < REMOVALS_PER_STEP:
+                has_more = True
+                continue
+            most = min(max(REMOVALS_PER_STEP, self._credit.pop(kind)), MAX_IN_FLIGHT - in_flight)
+            if places := self._dequeue(kind, most):
                 out += self._remover.remove(kind, places, self._unreachable, now_ms)
                 has_more |= len(places) == most
         self._wake_ms = now_ms + PAUSE_MS if has_more else None
