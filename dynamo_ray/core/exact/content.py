@@ -86,7 +86,8 @@ class Content(NamedTuple):
         return self.value is not None and is_over(self.ttl_ms, self.is_punctual, age_ms)
 
     def with_ids(self, forgotten: bytes, done: bytes) -> Content:
-        return Content(*self[:4], forgotten, done, self.is_punctual)
+        value, version, ttl_ms, since, _, _, is_punctual = self
+        return Content(value, version, ttl_ms, since, forgotten, done, is_punctual)
 
     def to_bytes(self) -> bytes:
         flags = 0 if self.value is None else HAS_VALUE | PUNCTUAL * self.is_punctual

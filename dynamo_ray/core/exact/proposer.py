@@ -39,6 +39,8 @@ WITHOUT_VOTES = (
     "{} of the key's {} owners have lost their votes and must first recover them from the other"
     " owners; see `dynamo-ray status`"
 )
+NOBODY = frozenset[bytes]()
+NO_CONTENT = Content()
 NONE_REFUSED: Mapping[int, Refused] = {}
 
 
@@ -78,15 +80,15 @@ class PaxosRound:
         self.ballot = self.following = self.own_accepted = NO_BALLOT
         self.own_content = b""  # with `own_accepted`, this node's register at the start
         self.lines = b""
-        self.content = Content()
+        self.content = NO_CONTENT
         self.applied: list[PendingOperation] = []
 
     def begin_step(self, step: PaxosPhase, lines: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
         self.votes: dict[bytes, KeyVote] = {}  # the successful replies
-        self.refused: set[bytes] = set()
-        self.lost: set[bytes] = set()  # unreachable owners
-        self.without_votes: set[bytes] = set()  # owners that refused because they lack votes
+        self.refused = NOBODY
+        self.lost = NOBODY  # unreachable owners
+        self.without_votes = NOBODY  # owners that refused because they lack votes
 
 
 class Proposer:
@@ -156,6 +158,8 @@ class Proposer:
         if not waits_for:
             del self._open_requests[id(request)]
         out: list[Effect] = []
+        if not self._rounds:  # the last owner's reply usually comes after the rounds have ended
+            return out
         votes: Iterable[KeyVote | None] = [None] * len(rounds)
         if isinstance(reply, Voted) and len(reply.done) == len(rounds):
             votes = reply.rows()
@@ -277,18 +281,19 @@ class Proposer:
         self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
         if vote is None:
-            current.lost.add(node)
+            current.lost |= {node}
         elif not vote.done:
             if vote.lines:
                 out += self._merge_lines(current.place[0], vote.lines)
             # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
             if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
-                current.without_votes.add(node)
+                current.without_votes |= {node}
             self.on_promised(vote.promised)
-            current.refused.add(node)
+            current.refused |= {node}
         else:
             current.votes[node] = vote
-            current.lost.discard(node)
+            if current.lost:
+                current.lost -= {node}
             if len(current.votes) == self.quorum:
                 self._on_quorum(current, out)
             return
@@ -392,10 +397,11 @@ class Proposer:
     def _expire(
         self, waiting: deque[PendingOperation] | list[PendingOperation], out: list[Effect]
     ) -> None:
-        for one in [one for one in waiting if one.request.expires_ms <= self.now_ms]:
-            waiting.remove(one)
-            one.fail(Code.UNAVAILABLE, self.quorum, 0)
-            self._answer(one, out)
+        for one in tuple(waiting):
+            if one.request.expires_ms <= self.now_ms:
+                waiting.remove(one)
+                one.fail(Code.UNAVAILABLE, self.quorum, 0)
+                self._answer(one, out)
 
     def _answer(self, one: PendingOperation, out: list[Effect]) -> None:
         reply = one.request.take_reply()
