@@ -190,6 +190,34 @@ def test_slow_requests_hold_up_other_keys_only_briefly():
     assert len(driver.asks(lanes.FRESH_S)) == 1
 
 
+@pytest.mark.parametrize("before, after, waits", [(1, 1, False), (20, 20, False), (20, 1, True)])
+def test_request_waits_briefly_for_many_writers_that_were_just_answered(before, after, waits):
+    driver = Driver()
+    for n in range(before):
+        driver.add(f"SET k{n} 1")
+    (ask,) = driver.asks()
+    driver.now = 0.004
+    driver.answer(ask, *[(End.DONE, 1, None)] * before)
+    for n in range(after):
+        driver.add(f"SET k{n} 2")
+    assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
+
+
+def test_refusal_of_an_ordinary_id_does_not_set_the_adjusted_ids_back():
+    driver, times = Driver(), []
+    for key, ahead_ms in (("a", 3_600_000), ("b", 100_000)):
+        driver.add(f"INCR {key}")
+        (ask,) = driver.asks()
+        refusal = ExactDone(
+            [0], [0], [None], [0], WALL_MS + ahead_ms, [Failure(0, Code.EXPIRED, 0, 0)]
+        )
+        driver.scheduler.on_reply(ask.request, refusal, driver.now, WALL_MS)
+        (ask,) = driver.asks(0.01)
+        times.append(int.from_bytes(ask.message.ids[0][:8]))
+        driver.answer(ask, (End.DONE, 1, b"1"))
+    assert WALL_MS + 3_600_000 < times[0] <= times[1]
+
+
 def test_reads_are_split_after_a_reply_was_too_long():
     driver = Driver()
     for n in range(100):

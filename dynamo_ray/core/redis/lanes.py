@@ -16,6 +16,10 @@ MAX_REPLY_BYTES = 8 * 1024 * 1024
 # stops counting, so that keys with a hung owner do not hold up the others.
 MAX_FRESH, FRESH_S = 2, 0.05
 MAX_IN_FLIGHT = 64
+# A request of writes costs the owners as much as some tens of its rows. Clients that were just
+# answered are likely to write again, so the next request waits for them if there were many: for a
+# share of the last request's duration, up to a limit.
+MIN_GATHERED, GATHER_SHARE, MAX_GATHER_S = 8, 0.5, 0.01
 NO_WRITE = Write(Kind.GET)
 
 
@@ -62,13 +66,14 @@ class Lane:
         self.rows: deque[Row] = deque()
         self._limits = limits
         self._in_flight: dict[Request, None] = {}  # oldest first
+        self._gather_until, self._expected_rows = 0.0, 0
         self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
 
     @property
     def opens_at(self) -> float | None:
         """The time from which another request may be sent, or None if it must await a reply."""
         if len(self._in_flight) < MAX_FRESH:
-            return 0.0
+            return self._gather_until if len(self.rows) < self._expected_rows else 0.0
         if len(self._in_flight) >= MAX_IN_FLIGHT:
             return None
         return list(self._in_flight)[-MAX_FRESH].sent_at + FRESH_S
@@ -93,9 +98,13 @@ class Lane:
 
     def begin(self, rows: list[Row], now: float) -> Request:
         request = Request(self, rows, now)
-        self._in_flight[request] = None
+        self._in_flight[request], self._expected_rows = None, 0
         return request
 
-    def end(self, request: Request, largest_value_bytes: int) -> None:
+    def end(self, request: Request, largest_value_bytes: int, now: float) -> None:
+        expected = len(request.rows) + len(self.rows)
+        if self.kind == Kind.SET and expected >= MIN_GATHERED:
+            self._gather_until = now + min(MAX_GATHER_S, GATHER_SHARE * (now - request.sent_at))
+            self._expected_rows = min(MAX_ROWS, expected)
         del self._in_flight[request]
         self._value_bytes = max(largest_value_bytes, self._value_bytes * 7 // 8)

@@ -137,7 +137,7 @@ class Scheduler:
             failures = reply.failures
             largest = max(map(len, filter(None, reply.values)), default=0)
         codes = {failure.code for failure in failures}
-        lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest)
+        lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now)
         if lane.ids is not None:
             lane.ids.end(request.ids)
             if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
@@ -273,7 +273,8 @@ class Scheduler:
 
     def _adjust_ids(self, request: Request, reply: ExactDone) -> None:
         assert self._adjusted.ids is not None
-        self._adjusted.ids.learn(reply.clock, self._wall_ms, is_refused=True)
+        # Only a refusal of its own ids may set the generator back, or they would look settled.
+        self._adjusted.ids.learn(reply.clock, self._wall_ms, request.lane is self._adjusted)
         for failure in reply.failures:
             for job in request.rows[failure.index].jobs if failure.code == Code.EXPIRED else ():
                 job.needs_cluster_time = True
