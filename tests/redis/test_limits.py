@@ -154,7 +154,7 @@ def test_a_backlog_of_input_is_handled_over_many_turns_of_the_loop(tmp_path, pie
             await cluster.redis()
             (connection,) = cluster.server().connections
             connection.data_received(piece * (60_000 // len(piece)))
-            assert connection._parser.unparsed_bytes > 50_000
+            assert connection._pipeline.parser.unparsed_bytes > 50_000
             connection.abort()
 
     run(scenario())
@@ -431,7 +431,7 @@ def test_a_lost_connection_ends_its_listing_but_not_its_flush(tmp_path):
                 await cluster.redis()
                 (connection,) = cluster.server().connections
                 connection.data_received(request(*command.split()))
-                task = connection._task
+                task = connection._pipeline._task
                 connection.abort()
                 await until(task.done)
                 assert task.cancelled() == is_cancelled

@@ -1,0 +1,133 @@
+"""Runs the commands of one connection, and produces their replies in order.
+
+Consecutive commands on keys run together, as one window. Any other command waits until the window
+is answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+from types import CoroutineType
+from typing import Protocol
+
+from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.redis.jobs import Words
+from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.parser import Parser, ProtocolError
+from dynamo_ray.redis.plans import Plan, constant, join_all
+from dynamo_ray.redis.replies import Reply
+from dynamo_ray.redis.session import Session
+
+# A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
+FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
+INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
+
+_log = logging.getLogger("dynamo_ray.redis")
+
+
+class Output(Protocol):
+    def send(self, reply: Reply) -> int:
+        """Queue a reply, and return its size."""
+
+    def advance(self) -> None:
+        """Send the queued replies, and begin further commands."""
+
+    def on_bug(self) -> None:
+        """Handle the current exception, which has left a command without a reply."""
+
+
+class Pipeline:
+    def __init__(self, session: Session, output: Output) -> None:
+        self.parser = Parser(session.server.max_command_bytes)
+        self.problem: ProtocolError | None = None
+        """Why no further command can be parsed."""
+        self.is_busy = False
+        """True while commands are in flight. No other command may begin then."""
+        self.running_bytes = 0
+        self._session, self._output = session, output
+        self._next: Words | None = None  # a command that waits for the current window
+        self._window = FIRST_WINDOW
+        self._task: asyncio.Task[Reply] | None = None
+        self._task_writes = False
+
+    @property
+    def has_input(self) -> bool:
+        """True if the client has sent something that has not been run."""
+        return bool(self.problem or self._next or self.parser.held_bytes)
+
+    def next_command(self) -> Words | None:
+        """Return the next command as `Parser.next_command` does, or None after a protocol error."""
+        words, self._next = self._next, None
+        if words is None and self.problem is None:
+            try:
+                return self.parser.next_command(self._session.is_authenticated)
+            except ProtocolError as problem:
+                self.problem = problem.with_traceback(None)
+        return words
+
+    def begin(self, words: Words) -> None:
+        queued = self._session.transaction
+        outcome = self._session.execute(words)
+        if type(outcome) is Plan:
+            self.is_busy = True
+            self.running_bytes = self.parser.command_bytes + (queued.size if queued else 0)
+            self._begin_window(outcome)
+        elif type(outcome) is CoroutineType:
+            self.is_busy, self.running_bytes = True, self.parser.command_bytes
+            self._task = asyncio.get_running_loop().create_task(outcome)
+            self._task.add_done_callback(self._on_task)
+            self._task_writes = COMMANDS[words[0].upper()].writes
+        else:
+            self._output.send(outcome)
+
+    def drop_input(self) -> None:
+        self.parser = Parser(0)
+
+    def close(self) -> None:
+        self.drop_input()
+        self._session.transaction = None
+        if self._task is not None and not self._task_writes:  # FLUSHALL must not stop halfway
+            self._task.cancel()
+
+    def _begin_window(self, first: Plan) -> None:
+        session, plans, steps = self._session, [first], list(first.steps)
+        while self.parser.unparsed_bytes and max(len(steps), len(plans)) < self._window:
+            words = self.next_command()
+            if not words:
+                break
+            self.running_bytes += self.parser.command_bytes
+            if not session.may_overlap(words):
+                self._next = words
+                break
+            outcome = session.execute(words)
+            plans.append(outcome if type(outcome) is Plan else constant(outcome))
+            steps += plans[-1].steps
+        session.server.store.run(steps, partial(self._on_replies, plans))
+
+    def _on_task(self, task: asyncio.Task[Reply]) -> None:
+        self._task = None
+        if task.cancelled():
+            return
+        try:
+            reply = task.result()
+        except CommandError as error:
+            reply = error
+        except Exception:
+            _log.exception("unexpected error in a Redis command")
+            reply = CommandError(INTERNAL_ERROR)
+        self._on_replies([constant(reply)], [])
+
+    def _on_replies(self, plans: Sequence[Plan], replies: list[Reply]) -> None:
+        self.is_busy, self.running_bytes = False, 0
+        try:
+            size = sum(map(self._output.send, join_all(plans, replies)))
+        except Exception:
+            self._output.on_bug()
+            return
+        if replies:  # it grows only as far as the client has used it
+            fitting = len(replies) * WINDOW_BYTES // (size + 1)
+            self._window = max(1, min(max(self._window, 4 * len(replies)), fitting, MAX_WINDOW))
+        self._output.advance()
