@@ -7,7 +7,7 @@ from itertools import cycle
 
 import pytest
 
-from dynamo_ray.redis import cursors, keyspace
+from dynamo_ray.redis import cursors, keyspace, store
 from dynamo_ray.redis.patterns import Pattern
 from tests.redis.harness import serving
 from tests.server.loopback import run
@@ -99,5 +99,24 @@ def test_expired_key_is_not_listed_or_counted(tmp_path):
             await redis.pipeline("SET stays 1", *[f"SET k{n} 1 PX 300" for n in range(100)])
             await asyncio.sleep(0.302)
             assert await redis.pipeline("KEYS *", "DBSIZE") == [[b"stays"], 1]
+
+    run(scenario())
+
+
+def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "PAGE_KEYS", 100)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, shared = await filled(cluster), cluster.server().store
+            results = shared.results
+
+            async def delete_and_lose_two_nodes(steps):
+                await results(steps)
+                for name in ("n1", "n2"):
+                    await cluster.kill_node(name)
+
+            shared.results = delete_and_lose_two_nodes
+            assert (await redis("FLUSHDB")).code == "UNKNOWN"
 
     run(scenario())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from dynamo_ray.core.messages.exact import IF_INTEGER, End, ExactDone, Kind
@@ -12,6 +14,8 @@ from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.replies import NULL_ARRAY
+from dynamo_ray.redis.transactions import _run_if_unchanged
 
 WALL_MS, TIMEOUT_S = 1_800_000_000_000, 4.0
 
@@ -100,6 +104,23 @@ def test_many_increments_are_one_write_and_become_shortcuts_after_a_conflict():
     assert operations(write) == [(Kind.SET, b"15", 1, KEEP_TTL)]
     driver.answer(write, (End.REFUSED, 2, b"6"))
     assert operations(*driver.asks()) == [(Kind.ADD, b"1", IF_INTEGER, 0)] * 10
+
+
+def test_delete_that_depends_on_the_value_is_conditional():
+    driver = Driver()
+    driver.add("DELEX a IFEQ mine")
+    driver.answer(*driver.asks(), (End.DONE, 8, b"mine"))
+    assert operations(*driver.asks()) == [(Kind.DELETE, None, 8, 0)]
+
+
+def test_watch_sees_the_change_of_an_earlier_job_in_the_same_turn():
+    driver = Driver()
+    driver.add("APPEND a x")
+    guarded = driver.add("SET a mine")
+    guard = partial(_run_if_unchanged, 8, guarded.steps)
+    guarded.steps = [guarded.steps[0]._replace(function=guard)]
+    driver.answer(*driver.asks(), (End.DONE, 8, b"v"))
+    assert operations(*driver.asks())[0][1] == b"vx" and guarded.replies == [NULL_ARRAY]
 
 
 def test_get_is_never_answered_by_a_read_that_was_sent_before_it():

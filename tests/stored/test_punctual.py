@@ -11,11 +11,15 @@ import shutil
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.core.exact.owner import ExactOwner
 from tests.redis.harness import Error, RedisCluster
 from tests.server.loopback import run_for_real as run
 
 
-def test_punctual_lifetimes_have_continued_while_the_cluster_was_stopped(tmp_path: Path) -> None:
+def test_punctual_lifetimes_continue_while_the_cluster_is_stopped(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(ExactOwner, "on_tick", lambda *_: [])  # as before a node's first tick
     shutil.copytree(Path(__file__).parent / "punctual" / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = RedisCluster(stored.folder)
