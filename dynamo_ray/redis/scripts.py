@@ -99,13 +99,13 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         reason = "keys cannot change together; keep the data in one value"
         raise unsupported("A script with several keys", reason)
 
-    budget = session.script_budget or CpuBudget()
+    shared = session.script_budget
 
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
             cell.require_read()  # a command's shortcut cannot stand for the whole script
         call = partial(session.run_in_script, cell, may_write)
-        return cache.interpreter.run(compiled, keys, arguments, cell, call, budget)
+        return cache.interpreter.run(compiled, keys, arguments, cell, call, shared or CpuBudget())
 
     return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), lambda _: run(None))
 

@@ -30,12 +30,10 @@ ONE_KEY = (
 
 
 class Watch(NamedTuple):
-    key: bytes
-    revision: int
-
-
-# A client that has not waited for the error of a WATCH must not get an unguarded transaction.
-FAILED_WATCH = Watch(b"", 0)
+    key: bytes | None
+    """None if the client has tried to watch several keys."""
+    revision: int | None = None
+    """None if WATCH has failed. The client may not have noticed, so EXEC must fail too."""
 
 
 class Transaction:
@@ -85,14 +83,17 @@ def unwatch(session: Session, words: Words) -> Reply:
 async def watch(session: Session, words: Words) -> Reply:
     if session.transaction is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
-    watched = None if session.watch is FAILED_WATCH else session.watch
-    key, session.watch = words[1] if watched is None else watched.key, FAILED_WATCH
-    if set(words[1:]) != {key}:
+    key, before = words[1], session.watch or Watch(words[1])
+    if set(words[1:]) != {before.key}:
+        session.watch = Watch(None)
+        # After an earlier failure, refuse only at EXEC, which resets the connection for its pool.
+        if before.revision is None and len(set(words[1:])) == 1:
+            return OK
         raise CommandError(f"ERR {ONE_KEY}")
-    if watched is None:
+    if before.revision is None:
+        session.watch = before
         (revision,) = await session.server.store.results([Step(key, _revision, (), False)])
-        watched = Watch(key, revision)
-    session.watch = watched
+        session.watch = Watch(key, revision)
     return OK
 
 
@@ -107,8 +108,8 @@ def exec_(session: Session, words: Words) -> Plan:
     session.transaction = session.watch = None
     if transaction.has_failed:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    if watched is FAILED_WATCH:
-        raise CommandError("EXECABORT the WATCH before this transaction has failed; repeat both")
+    if watched is not None and watched.revision is None:
+        raise CommandError("EXECABORT an earlier WATCH has failed; repeat the transaction")
     session.script_budget = CpuBudget()
     try:
         plans = [plan() for plan in transaction.queued]
@@ -119,6 +120,7 @@ def exec_(session: Session, words: Words) -> Plan:
     steps = [step for plan in plans for step in plan.steps]
     if watched is None:
         return Plan(steps, partial(join_all, plans))
+    assert watched.key is not None and watched.revision is not None
     if any(step.key != watched.key for step in steps):
         raise CommandError(f"EXECABORT {ONE_KEY}")
     guarded = partial(_run_if_unchanged, watched.revision, steps)

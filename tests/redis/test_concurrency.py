@@ -103,6 +103,7 @@ def test_transaction_that_cannot_be_atomic_is_refused_whole(tmp_path):
             for lines in (
                 ["WATCH a", "MULTI", "SET b 1"],
                 ["WATCH a b", "MULTI"],
+                ["WATCH b", "WATCH c", "WATCH a", "MULTI"],
                 ["MULTI", "FLUSHDB"],
                 ["MULTI", "SELECT 1"],
                 ["MULTI", f"SET b {'v' * (2**20 + 1)}"],

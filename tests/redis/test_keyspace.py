@@ -7,6 +7,7 @@ from itertools import cycle
 
 import pytest
 
+from dynamo_ray.core.exact.acceptor import Estimate
 from dynamo_ray.redis import cursors, keyspace, store
 from dynamo_ray.redis.patterns import Pattern
 from tests.redis.harness import serving
@@ -118,5 +119,21 @@ def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(tmp_path,
 
             shared.results = delete_and_lose_two_nodes
             assert (await redis("FLUSHDB")).code == "UNKNOWN"
+
+    run(scenario())
+
+
+def test_wrong_estimate_of_one_owner_does_not_hide_a_key(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis("SET k 1 EX 100")
+            await asyncio.sleep(0.5)
+            for server in cluster.nodes.values():
+                first_seen = server.node.exact.acceptor.first_seen
+                ((place, right),) = first_seen.items()
+                first_seen[place] = Estimate(right[0], right[1] - 200_000)
+                assert await redis("KEYS *") == [b"k"]
+                first_seen[place] = right
 
     run(scenario())

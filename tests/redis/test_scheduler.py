@@ -239,6 +239,17 @@ def test_refusal_of_an_ordinary_id_does_not_set_the_adjusted_ids_back():
     assert WALL_MS + 3_600_000 < times[0] <= times[1]
 
 
+def test_ids_follow_a_system_clock_that_is_set_back():
+    driver = Driver()
+    driver.add("SET a 1")
+    (ahead,) = driver.scheduler.advance(0.0, WALL_MS + 3_600_000)
+    driver.add("SET b 1")
+    ((_, message),) = driver.asks()
+    driver.answer(ahead, (End.DONE, 1, None))
+    assert int.from_bytes(message.ids[0][:8]) == WALL_MS
+    assert message.ids[0][8:13] != ahead.message.ids[0][8:13]
+
+
 def test_reads_are_split_after_a_reply_was_too_long():
     driver = Driver()
     for n in range(100):

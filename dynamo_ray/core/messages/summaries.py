@@ -10,6 +10,8 @@ import struct
 from typing import NamedTuple
 
 HEAD = struct.Struct(">QI")
+PROBABLY_EXPIRED = 1
+"""With version 0, this size says that the value has expired if the owner's estimate is right."""
 
 
 class KeySummary(NamedTuple):

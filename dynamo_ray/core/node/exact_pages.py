@@ -19,7 +19,7 @@ from dynamo_ray.core.exact.content import ENTRY, HEAD, is_over, is_punctual, lif
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.core.messages.summaries import KeySummary
+from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, KeySummary
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 
 PAGE_KEYS = 1000
@@ -47,7 +47,8 @@ def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int)
             partition = partition_of(key, len(owner.registers.maps))
             age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
             if is_over(ttl_ms, is_punctual(content), age_ms):
-                return KeySummary(summary.ballot, 0, 0)
+                is_estimated = owner.acceptor.is_estimated((partition, key))
+                return KeySummary(summary.ballot, 0, PROBABLY_EXPIRED if is_estimated else 0)
     return summary
 
 

@@ -14,7 +14,7 @@ from itertools import islice
 
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
-from dynamo_ray.core.messages.summaries import summary_from
+from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, summary_from
 from dynamo_ray.core.reading.listing import Unsupported
 from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, RequestPage
@@ -140,8 +140,13 @@ class PrefixListing:
 
 
 def _later(one: bytes, other: bytes) -> bytes:
-    # As in a get, a value has expired once any owner that holds it says so.
-    return max(one, other, key=lambda mark: (summary_from(mark).ballot, not _exists(mark)))
+    return max(one, other, key=_authority)
+
+
+def _authority(mark: bytes) -> tuple[bytes, int]:
+    # As in a get, a value has expired once any owner has observed that, or all have estimated it.
+    ballot, version, size = summary_from(mark)
+    return ballot, 1 if version else 0 if size == PROBABLY_EXPIRED else 2
 
 
 def _exists(mark: bytes) -> bool:

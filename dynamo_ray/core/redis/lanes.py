@@ -47,12 +47,13 @@ class Row:
 class Request:
     """Rows that are sent to the coordinator together."""
 
-    __slots__ = ("ids", "lane", "rows", "sent_at")
+    __slots__ = ("generator", "ids", "lane", "rows", "sent_at")
 
     def __init__(self, lane: Lane, rows: list[Row], sent_at: float) -> None:
         self.lane = lane
         self.rows = rows
         self.sent_at = sent_at
+        self.generator = lane.ids
         self.ids: list[bytes] = []
 
 

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from dynamo_ray.core.client.ids import IdGenerator
+from dynamo_ray.core.client.ids import CLIENT_BYTES, SET_BACK_MS, IdGenerator
 from dynamo_ray.core.exact.content import NO_ID
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
@@ -89,7 +90,7 @@ class Scheduler:
 
     def advance(self, now: float, wall_ms: int) -> list[Ask]:
         """Return the requests to send now. Call it after other events, and at `wakes_at`."""
-        self._now, self._wall_ms = now, wall_ms
+        self._set_time(now, wall_ms)
         while self._with_invalid_key:
             # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
             job = self._with_invalid_key.pop()
@@ -127,7 +128,7 @@ class Scheduler:
     def on_reply(
         self, request: Request, reply: ExactDone | Refused, now: float, wall_ms: int
     ) -> None:
-        self._now, self._wall_ms = now, wall_ms
+        self._set_time(now, wall_ms)
         lane, rows = request.lane, request.rows
         failures: Sequence[Failure]
         if isinstance(reply, Refused):
@@ -138,14 +139,21 @@ class Scheduler:
             largest = max(map(len, filter(None, reply.values)), default=0)
         codes = {failure.code for failure in failures}
         lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now)
-        if lane.ids is not None:
-            lane.ids.end(request.ids)
+        if request.generator is not None:
+            request.generator.end(request.ids)
             if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
                 self._adjust_ids(request, reply)
         for failure in failures:
             self._on_failure(rows[failure.index], failure, lane.kind == Kind.SET)
         if isinstance(reply, ExactDone):
             self._on_results(request, reply)
+
+    def _set_time(self, now: float, wall_ms: int) -> None:
+        if wall_ms < self._wall_ms - SET_BACK_MS:
+            # One client's ids must not go back in time, so continue as another client.
+            seed = self._client_id + wall_ms.to_bytes(8, "big")
+            self._writes.ids = IdGenerator(blake2b(seed, digest_size=CLIENT_BYTES).digest())
+        self._now, self._wall_ms = now, wall_ms
 
     # ---- turns
 
