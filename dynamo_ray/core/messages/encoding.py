@@ -319,8 +319,9 @@ def _check_exact(message: ClientExact) -> None:
             " or 4 (restore)"
         )
     # A backup may hold a longer lifetime, which a Redis client has set.
-    lifetimes = set(zip(message.kinds, message.ttls_ms, strict=True))
-    if any(not 0 <= ms <= (2**63 if kind == Kind.RESTORE else KEEP_TTL) for kind, ms in lifetimes):
+    most_ms = 2**63 if set(message.kinds) == {Kind.RESTORE} else TTL_MAX_MS
+    ttls_ms = set(message.ttls_ms) - {KEEP_TTL}
+    if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > most_ms):
         raise BadMessageError(
             "the lifetime (TTL) of an exact key is out of range; pass one of up to 100 years, or 0"
             " for no expiry"
