@@ -65,7 +65,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
-from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
+from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
 _CLASSES: tuple[Any, ...] = (
