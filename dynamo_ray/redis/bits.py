@@ -111,7 +111,7 @@ def bitpos(cell: Cell, words: Words) -> int:
 
 
 class Field(NamedTuple):
-    """One GET, SET or INCRBY of a BITFIELD command."""
+    """A GET, SET or INCRBY subcommand of a BITFIELD command."""
 
     action: bytes
     is_signed: bool

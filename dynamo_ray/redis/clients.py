@@ -119,7 +119,7 @@ def client(session: Session, words: Words) -> Reply:
         case [b"SETNAME", _]:
             session.name = _name(words[2])
         case [b"SETINFO", b"LIB-NAME" | b"LIB-VER" as attribute, _]:
-            session.library[attribute] = _name(words[3])
+            session.lib_info[attribute] = _name(words[3])
         case [b"REPLY", b"ON" | b"OFF" | b"SKIP" as mode]:
             session.mute(mode)
         case [b"NO-EVICT" | b"NO-TOUCH", b"ON" | b"OFF"] | [b"TRACKING", b"OFF"]:
@@ -137,6 +137,6 @@ def _description(session: Session) -> str:
         f"id={session.number} addr={session.address} name={session.name.decode()}"
         f" age={int(runtime.monotonic() - session.began)} flags={'N' if queued < 0 else 'x'} db=0"
         f" sub=0 psub=0 multi={queued} user=default resp={session.protocol}"
-        f" lib-name={session.library.get(b'LIB-NAME', b'').decode()}"
-        f" lib-ver={session.library.get(b'LIB-VER', b'').decode()}\n"
+        f" lib-name={session.lib_info.get(b'LIB-NAME', b'').decode()}"
+        f" lib-ver={session.lib_info.get(b'LIB-VER', b'').decode()}\n"
     )

@@ -33,7 +33,7 @@ READS, WRITES = False, True
 
 
 class Role(Enum):
-    """What a command's function is, and how the command behaves in a pipeline and in MULTI."""
+    """The signature of a command's function, and its behaviour in a pipeline and in MULTI."""
 
     STEP = "`function(cell, words)` runs on one key"
     PLAN = "`function(session, words)` returns the steps on its keys"

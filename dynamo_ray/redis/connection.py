@@ -1,4 +1,4 @@
-"""One client's socket: flow control, time-outs, orderly closing, and a bound on its memory.
+"""Handles a client's socket: flow control, time-outs, orderly closing and memory limits.
 
 While the client does not read its replies, no further command runs.
 """

@@ -40,7 +40,7 @@ def _deny_attributes(target: Any, name: Any, is_setting: bool) -> None:
 
 
 class Interpreter:
-    """One Lua state, in which all scripts run. They share no variables."""
+    """The Lua state in which all scripts run, without shared variables."""
 
     def __init__(self) -> None:
         self._lua = lua51.LuaRuntime(

@@ -34,7 +34,7 @@ class Session:
         self.number = number
         self.address = address
         self.began = runtime.monotonic()
-        self.library: dict[bytes, bytes] = {}
+        self.lib_info: dict[bytes, bytes] = {}  # set by CLIENT SETINFO
         self.has_quit = False
         self.script_budget: CpuBudget | None = None
         """The budget that the scripts of a transaction share, while EXEC plans them."""

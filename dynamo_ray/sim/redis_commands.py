@@ -43,7 +43,7 @@ class Channel(Protocol):
 
 
 class RedisCommands:
-    """One client. All clients share `numbers`, so that every value that is written is unique."""
+    """A Redis client. All clients share `numbers`, so that every written value is unique."""
 
     def __init__(
         self,

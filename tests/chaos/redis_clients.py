@@ -34,7 +34,7 @@ LOST = redis.ConnectionError, redis.TimeoutError
 
 
 class RedisPyChannel:
-    """One redis-py connection. Its `send` blocks, so each client needs a thread."""
+    """A redis-py connection. Its `send` blocks, so each client needs a thread."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self.connection = redis.Connection(**options)

@@ -27,7 +27,7 @@ def request(*words: Any) -> bytes:
 
 
 class RedisClient:
-    """One connection. Simple strings are returned as str, and errors as Error."""
+    """A RESP connection. Simple strings are returned as str, and errors as Error."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer

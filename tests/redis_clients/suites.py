@@ -35,7 +35,7 @@ class Results:
 
 @dataclass(frozen=True)
 class Suite:
-    """One table of suites.toml, which describes the fields."""
+    """A test suite, as configured in suites.toml, which describes the fields."""
 
     name: str
     package: str

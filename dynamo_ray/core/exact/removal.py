@@ -46,7 +46,7 @@ Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
 
 
 class Batch:
-    """One step of the rounds of several keys that have the same owners."""
+    """A Paxos phase that is run together for several keys with the same owners."""
 
     def __init__(
         self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]

@@ -16,7 +16,7 @@ from dynamo_ray.core.settings import Limits
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
 MAX_SKEW_MS = 1000
 KEEP = -1
-"""As an expiry: leave the key's expiry as it is."""
+"""The expiry argument that leaves the key's expiry unchanged."""
 UNREAD, READ, INSPECTED = range(3)
 
 

@@ -53,7 +53,7 @@ def run_steps(cell: Cell, steps: Sequence[Step]) -> list[Any]:
 
 
 class Job:
-    """One connection's steps on one key. They take effect together, at a single point in time."""
+    """The steps of one connection on one key, which take effect atomically."""
 
     __slots__ = ("deadline", "must_read", "needs_cluster_time", "replies", "steps", "to", "tries")
 

@@ -24,7 +24,7 @@ NO_WRITE = Write(Kind.GET)
 
 
 class Row:
-    """One operation on an exact key, and the jobs that wait for its result."""
+    """An operation on an exact key, and the jobs that wait for its result."""
 
     __slots__ = ("holds_key", "is_shortcut", "jobs", "key", "write")
 
