@@ -245,3 +245,15 @@ def test_get_that_fails_on_the_fast_path_keeps_its_place_among_the_replies(tmp_p
             assert await redis.read() == "PONG"
 
     run(scenario())
+
+
+def test_client_list_describes_each_connection(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, other = await cluster.redis(), await cluster.redis()
+            await other.pipeline("CLIENT SETNAME worker", "CLIENT SETINFO LIB-NAME mine")
+            first, second = (await redis("CLIENT LIST")).splitlines(keepends=True)
+            assert first == await redis("CLIENT INFO")
+            assert b" name=worker " in second and b" lib-name=mine " in second
+
+    run(scenario())
