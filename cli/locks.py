@@ -27,7 +27,7 @@ from .reach import connected
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.client.results import ExactFound
+    from dynamo_ray.client.results import ExactFound, ExactWritten
     from dynamo_ray.errors import ConditionFailedError
 
 TRIES = 3
@@ -89,6 +89,7 @@ class Lease:
         # The random suffix distinguishes this holder from a later process with the same pid.
         self._holder_id = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}".encode()
         self._is_ours = False  # also True if an attempt to acquire the lock has an unknown outcome
+        self._may_renew = True
         self._version = 0
         self._until = 0.0
 
@@ -178,13 +179,7 @@ class Lease:
         while True:
             sent_at = _now()
             try:
-                written = await self._keys.put(
-                    self._key,
-                    self._holder_id,
-                    if_version=version,
-                    ttl_s=self._ttl_s,
-                    timeout_s=timeout_s,
-                )
+                written = await self._write(version, timeout_s)
             except ConditionFailedError as error:
                 held: ConditionFailedError | ExactFound = error
                 if error.version and error.value is None:
@@ -200,6 +195,21 @@ class Lease:
                 self._version, self._until = written.version, sent_at + self._ttl_s
                 self._is_ours = True
                 return
+
+    async def _write(self, version: int, timeout_s: float) -> ExactWritten:
+        """Take the lock if `version` is 0, and otherwise renew it."""
+        from dynamo_ray.errors import BadRequestError
+
+        if version and self._may_renew:
+            try:
+                return await self._keys.renew(
+                    self._key, self._ttl_s, if_version=version, timeout_s=timeout_s
+                )
+            except BadRequestError:  # some members run an earlier release
+                self._may_renew = False
+        return await self._keys.put(
+            self._key, self._holder_id, if_version=version, ttl_s=self._ttl_s, timeout_s=timeout_s
+        )
 
 
 async def _run(argv: Sequence[str], lease: Lease) -> int:

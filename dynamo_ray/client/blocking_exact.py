@@ -53,6 +53,10 @@ class ExactKeys(BlockingMethods):
     def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
         return self._call("add", key, amount, **options)
 
+    @wraps_async(AsyncExactKeys.renew)
+    def renew(self, key: Key, ttl_s: float, **options: Any) -> Any:
+        return self._call("renew", key, ttl_s, **options)
+
     def update(
         self,
         key: Key,
@@ -95,6 +99,10 @@ class ExactKeys(BlockingMethods):
     @wraps_async(AsyncExactKeys.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many("delete_many", read_keys(keys), **options)
+
+    @wraps_async(AsyncExactKeys.renew_many)
+    def renew_many(self, keys: Iterable[Key], ttl_s: float, **options: Any) -> Any:
+        return self._call_many("renew_many", read_keys(keys), ttl_s=ttl_s, **options)
 
     @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Key, int], **options: Any) -> Any:

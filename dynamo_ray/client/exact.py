@@ -25,6 +25,7 @@ from dynamo_ray.client.rows import (
     items_of,
     key_bytes,
     keys_bytes,
+    seconds_of,
     ttl_ms_of,
     valid_items,
     valid_puts,
@@ -33,7 +34,7 @@ from dynamo_ray.client.rows import (
 from dynamo_ray.client.shared_sessions import SharedSession
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import LATER_KINDS, End, Kind
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
     BadRequestError,
@@ -148,6 +149,21 @@ class AsyncExactKeys:
         """
         row = key_bytes(key), amount_bytes(amount), int(Kind.ADD), None, ttl_ms_of(ttl_s)
         return sum_of(await self._write(row, timeout_s))
+
+    async def renew(
+        self, key: Key, ttl_s: float, *, if_version: int = ANY, timeout_s: float | None = None
+    ) -> ExactWritten:
+        """Make the key's value expire `ttl_s` seconds from now, without sending the value again.
+
+        The lifetime is a lease, as with `put`, and the key gets a new version. Pass `if_version` to
+        renew a lock, so that you cannot renew another program's.
+
+        Raises ConditionFailedError if the key is missing, has expired, or has another version than
+        `if_version`. Also raises the same errors as `put`.
+        """
+        condition = condition_of(False, if_version)
+        row = key_bytes(key), None, int(Kind.RENEW), condition, renewal_ms_of(ttl_s)
+        return written_of(await self._write(row, timeout_s))
 
     async def update(
         self,
@@ -280,6 +296,22 @@ class AsyncExactKeys:
         results = await self._write_many(writes, timeout_s)
         return outcomes_of(valid, results, lambda some: [ExactWritten(0) for _ in some], invalid)
 
+    async def renew_many(
+        self,
+        keys: Iterable[Key],
+        ttl_s: float,
+        *,
+        if_versions: Mapping[Key, int] | None = None,
+        timeout_s: float | None = None,
+    ) -> dict[Key, ExactWritten]:
+        """Renew many keys, checking each condition separately. Raises BatchError if some fail."""
+        valid, invalid = valid_items(distinct_keys(keys))
+        conditions = conditions_of(valid, invalid, False, if_versions)
+        nothing = [None] * len(valid)
+        writes = Writes(Kind.RENEW, list(valid), nothing, conditions, renewal_ms_of(ttl_s))
+        results = await self._write_many(writes, timeout_s)
+        return outcomes_of(valid, results, lambda some: map(written_of, some), invalid)
+
     async def add_many(
         self,
         amounts: Mapping[Key, int],
@@ -371,9 +403,11 @@ class AsyncExactKeys:
         """Write an exact key and return the outcome. With `is_repeated`, retry time-outs."""
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
-        # Batch puts that keep their expiry separately, because older releases reject any request
-        # that contains such a put.
-        client = in_flight if row[-1] != KEEP_TTL else None
+        # An older release rejects a whole request if it lacks one of the operations. So those of
+        # later releases, and puts that keep their expiry, are batched separately.
+        client: Any = in_flight if row[-1] != KEEP_TTL else None
+        if row[2] in LATER_KINDS:
+            client = in_flight, LATER_KINDS[row[2]]
         began = runtime.monotonic()
         with in_flight:
             tries = 0
@@ -480,6 +514,11 @@ def conditions_of(
     keys = list(good)
     known = check_per_key("if_versions", if_versions, [*keys, *wrong])
     return [condition_of(if_absent, known.get(key, ANY)) for key in keys]
+
+
+def renewal_ms_of(ttl_s: float) -> int:
+    # For a put, None means "never expires". A lease must not become permanent by such a mistake.
+    return ttl_ms_of(seconds_of("ttl_s", ttl_s))
 
 
 def amount_bytes(amount: Any) -> bytes:

@@ -28,13 +28,14 @@ from dynamo_ray.core.membership.pool import (
     refutation,
 )
 from dynamo_ray.core.messages.encoding import (
+    NEEDS_UPGRADE,
     NO_KEEP_EXPIRY,
     TOO_OLD,
     BadMessageError,
     from_fields,
     to_fields,
 )
-from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.exact import ClientExact, level_of
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -170,8 +171,11 @@ class CoordinatorServer(Member):
         steps: TraceRecorder | None = None,
     ) -> None:
         is_exact, levels = isinstance(message, ClientExact), self._features
+        later = level_of(message.kinds) if is_exact else 0
         if is_exact and levels.is_missing(Level.EXACT):
             answer(TOO_OLD)
+        elif later and levels.is_missing(Level(later)):
+            answer(NEEDS_UPGRADE)
         elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not levels.all_support(
             Level.ENDS
         ):

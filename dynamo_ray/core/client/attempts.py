@@ -17,8 +17,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.core.messages.encoding import TOO_OLD, unknown_kind
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.encoding import too_old_for, unknown_kind
+from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, level_of
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
     ClientGet,
@@ -85,8 +85,8 @@ class Attempts:
             return []
         self._pending -= 1
         if isinstance(self._message, ClientExact):
-            if reply == UNKNOWN_KIND:
-                reply = TOO_OLD
+            if is_unsupported(self._message, reply):
+                reply = too_old_for(self._message.kinds)
             elif isinstance(reply, ExactDone) and request is not None:
                 # A failed condition is final if the owners stored it, which they do for a retry
                 # (`again`), or if no other attempt can still take effect.
@@ -251,6 +251,13 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
 }
 
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
+
+
+def is_unsupported(message: ClientExact, reply: Any) -> bool:
+    """True if `reply` may mean that the coordinator's release lacks an operation in `message`."""
+    if not isinstance(reply, Refused) or reply.code != Code.BAD_REQUEST:
+        return False
+    return reply == UNKNOWN_KIND or bool(level_of(message.kinds))
 
 
 def has_writes(message: Any) -> bool:

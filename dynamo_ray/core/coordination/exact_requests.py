@@ -17,7 +17,7 @@ from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
-from dynamo_ray.core.messages.encoding import TOO_OLD
+from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
 
@@ -195,7 +195,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             lost = range(0 if end.maybe_applied else len(request.rows))
             failures = [Failure(at, Code.UNAVAILABLE, self._quorum, 0) for at in lost]
         else:
-            failures = _failure_of_all(end, len(request.rows))
+            failures = _failure_of_all(end, len(request.rows), group.results.message.kinds)
             if not failures:
                 failures = end.failures
                 self._on_results(request, end)
@@ -303,10 +303,11 @@ class ExactRequests(BaseCoordinator[RowGroup]):
                 results.fail(row, why)
 
 
-def _failure_of_all(message: Any, count: int) -> list[Failure]:
+def _failure_of_all(message: Any, count: int, kinds: Sequence[int]) -> list[Failure]:
     """If an owner's reply is a refusal or malformed, return one failure per operation sent.
 
-    `count` is the number of those operations. Returns [] if `message` is a normal reply.
+    `count` is the number of those operations, and `kinds` are those in the client's request.
+    Returns [] if `message` is a normal reply.
     """
     if isinstance(message, ExactDone) and len(message.ends) == count:
         return []
@@ -314,7 +315,7 @@ def _failure_of_all(message: Any, count: int) -> list[Failure]:
     if isinstance(message, Refused):
         code, text = message.code, message.text
     if code == Code.BAD_REQUEST:
-        code, text = TOO_OLD.code, TOO_OLD.text
+        code, text = Code.TOO_OLD, too_old_for(kinds).text
     elif code == Code.EXPIRED:
         # The request merely arrived late. For a single row, EXPIRED means that its id is forgotten.
         code = Code.NOT_READY

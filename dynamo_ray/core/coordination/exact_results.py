@@ -9,7 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.messages.exact import READS, ClientExact, End, ExactDone, FetchExact, Operate
+from dynamo_ray.core.messages.exact import (
+    READS,
+    ClientExact,
+    End,
+    ExactDone,
+    FetchExact,
+    Operate,
+    level_of,
+)
 from dynamo_ray.core.messages.readings import AgreedValue
 from dynamo_ray.core.settings import Limits
 
@@ -59,16 +67,18 @@ class ExactResults(RowResults):
 
     def operate(self, rows: Sequence[int]) -> Operate:
         message = self.message
+        kinds = [message.kinds[row] for row in rows]
         return Operate(
             [message.keys[row] for row in rows],
             [self.partitions[row] for row in rows],
-            [message.kinds[row] for row in rows],
+            kinds,
             [message.values[row] for row in rows],
             [message.conditions[row] for row in rows],
             [message.ttls_ms[row] for row in rows],
             [message.ids[row] for row in rows],
             message.settled_ms,
             again=any(self.copies[row] for row in rows),
+            level=level_of(kinds),
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:

@@ -193,7 +193,9 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
         if total is None:
             return End.NO_NUMBER
         value = b"%d" % total
-    elif kind == Kind.EXPIRE:
+    elif kind in (Kind.EXPIRE, Kind.RENEW):
+        if content.value is None:
+            return End.REFUSED
         value = content.value
     keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEEP_TTL
     if keeps_lifetime:

@@ -40,6 +40,8 @@ class Level(IntEnum):
     """Nodes answer a coordinator's quorum reads of exact keys (since release 0.7)."""
     REDIS = 7
     """Nodes run the operations on exact keys that Redis commands need (since release 0.7)."""
+    MORE_EXACT = 8
+    """More operations on exact keys, such as renewals (since release 0.8)."""
 
 
 LATEST = max(Level)

@@ -11,7 +11,9 @@ from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any
 
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.exact import (
+    LATER_KINDS,
     ClientExact,
     Entrust,
     Entrusted,
@@ -26,6 +28,7 @@ from dynamo_ray.core.messages.exact import (
     Operate,
     Vote,
     Voted,
+    level_of,
 )
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -124,12 +127,19 @@ _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
 _BYTES_OR_NONE = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
-_EXACT_KINDS = frozenset(range(Kind.SET))  # those that a client may send
+_EXACT_KINDS = frozenset({*range(Kind.SET), *LATER_KINDS})  # those that a client may send
+_WITHOUT_VALUE = frozenset({Kind.GET, Kind.DELETE, Kind.RENEW})
 MAX_DIGITS = 19  # the most digits of a number that can be added
 # Replaces the reply of a member that does not support exact keys.
 TOO_OLD = Refused(
     Code.TOO_OLD,
     "the cluster runs an earlier release, which has no exact keys; upgrade all its members",
+)
+# Refuses an operation of LATER_KINDS, while some member does not support it.
+NEEDS_UPGRADE = Refused(
+    Code.TOO_OLD,
+    "some members of the cluster run an earlier release, which lacks this operation on exact keys;"
+    " run `dynamo-ray upgrade`, and until it has finished use `put` with a condition instead",
 )
 # Refuses a put that keeps the current expiry, while some member would misread that as a lifetime.
 NO_KEEP_EXPIRY = Refused(
@@ -177,10 +187,15 @@ def _decode_overload(failure: Failure) -> Failure:
     return failure._replace(code=Code.OVERLOADED, received=0)
 
 
-def _mint_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    # Releases before 0.6 reject a Mint that has the field `again`, so omit it if it is False.
+def _getter_with_optional_end(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
+    # Earlier releases reject a message that has its last field, so omit that unless it is set.
     getter = _getter(cls)
-    return lambda message: getter(message) if message.again else getter(message)[:-1]
+
+    def fields_of(message: Any) -> tuple[Any, ...]:
+        given = getter(message)
+        return given if given[-1] else given[:-1]
+
+    return fields_of
 
 
 def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
@@ -195,7 +210,7 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _done_getter(cls) for cls in (PutDone, GetDone)}
-_GETTERS[Mint] = _mint_getter(Mint)
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}
 _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}
@@ -203,6 +218,11 @@ _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}
 
 def to_fields(message: Any) -> tuple[Any, ...]:
     return _GETTERS[type(message)](message)
+
+
+def too_old_for(kinds: Sequence[int]) -> Refused:
+    """Return the refusal for operations on exact keys that a member's release does not know."""
+    return NEEDS_UPGRADE if level_of(kinds) else TOO_OLD
 
 
 def unknown_kind(kind: int) -> str:
@@ -227,6 +247,10 @@ def from_fields(kind: int, given: Sequence[Any]) -> Any:
         _check_client(message)
     elif kind in _DONE_KINDS and message.failures != []:
         message = _with_failures(message)
+    elif cls is Operate and message.level > LATEST:
+        raise BadMessageError(
+            f"the operations need feature level {message.level}; upgrade this node"
+        )
     return message
 
 
@@ -315,8 +339,8 @@ def _check_exact(message: ClientExact) -> None:
     if not _EXACT_KINDS.issuperset(message.kinds):
         raise BadMessageError(
             "a request for exact keys has the unknown operation code"
-            f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add)"
-            " or 4 (restore)"
+            f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add),"
+            " 4 (restore) or 8 (renew)"
         )
     # A backup may hold a longer lifetime, which a Redis client has set.
     most_ms = 2**63 if set(message.kinds) == {Kind.RESTORE} else TTL_MAX_MS
@@ -337,17 +361,23 @@ def _check_exact(message: ClientExact) -> None:
             "a request to restore an exact key lacks the version number that the key has in the"
             " backup; fix the client that sent it"
         )
-    for kind, value, id_ in zip(message.kinds, message.values, message.ids, strict=True):
+    rows = zip(message.kinds, message.values, message.ttls_ms, message.ids, strict=True)
+    for kind, value, ttl_ms, id_ in rows:
         if len(id_) != (0 if kind == Kind.GET else PUT_ID_BYTES):
             raise BadMessageError(
                 f"a request for an exact key has an operation id of {len(id_)} bytes; send"
                 f" {PUT_ID_BYTES} bytes with a write, and an empty id with a get"
             )
-        if (value is None) != (kind in (Kind.GET, Kind.DELETE)):
+        if (value is None) != (kind in _WITHOUT_VALUE):
             problem = "lacks a value" if value is None else "has a value"
             raise BadMessageError(
                 f"a request to {Kind(kind).name.lower()} an exact key {problem}; send a value with"
-                " a put, add or restore, and none with a get or delete"
+                " a put, add or restore, and none with a get, delete or renew"
+            )
+        if kind == Kind.RENEW and ttl_ms in (0, KEEP_TTL):
+            raise BadMessageError(
+                "a request to renew an exact key lacks a lifetime (TTL); fix the client that"
+                " sent it"
             )
         if kind == Kind.ADD and not is_number(value or b""):
             raise BadMessageError(

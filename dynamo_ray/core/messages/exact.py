@@ -5,15 +5,19 @@ must have: 0 means that the key must be absent, and None accepts any version.
 
 The Redis server in a coordinator also uses the negative conditions and the kinds from SET on. A
 node below the feature level REDIS refuses those conditions, and treats SET as a PUT.
+
+Nodes of those releases treat any kind that they do not know as a PUT. So a request with a later
+kind has an extra field, `Operate.level`, which makes them reject it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import starmap
 from typing import ClassVar, NamedTuple
 
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Failure
 from dynamo_ray.core.values import value
 
@@ -46,9 +50,18 @@ class Kind(IntEnum):
     """Give the key's value a new punctual lifetime. The condition must be IF_PRESENT."""
     INSPECT = 7
     """A get that returns the encoded content, without the ids of recent writes."""
+    RENEW = 8
+    """Give the key's value a new lifetime, which is a lease. An absent key is refused."""
 
 
 READS = frozenset({Kind.GET, Kind.INSPECT})
+LATER_KINDS: Mapping[int, Level] = {Kind.RENEW: Level.MORE_EXACT}
+"""The feature level of each kind that was added after the level REDIS."""
+
+
+def level_of(kinds: Iterable[int]) -> int:
+    """Return the feature level that these kinds need, or 0 if none of them is in LATER_KINDS."""
+    return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 
 class End(IntEnum):
@@ -109,6 +122,7 @@ class Operate:
     ids: Sequence[bytes]
     settled_ms: int = 0
     again: bool = False
+    level: int = 0  # `level_of(kinds)`; sent only if it is not 0
 
 
 @value
