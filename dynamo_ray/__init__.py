@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.blocking import Client
     from dynamo_ray.client.blocking_exact import ExactKeys
+    from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+    from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
+    from dynamo_ray.client.crdt.contents import shared_contents
     from dynamo_ray.client.exact import AsyncExactKeys
     from dynamo_ray.client.results import CONCURRENT, ExactFound, ExactWritten, Found, Written
     from dynamo_ray.client.spans import as_spans
@@ -114,6 +117,9 @@ _HOMES = {
     "client.traces": ("Trace",),
     "client.exact": ("AsyncExactKeys",),
     "client.blocking_exact": ("ExactKeys",),
+    "client.crdt.async_types": ("AsyncSharedDict", "AsyncSharedFlag", "AsyncSharedSet"),
+    "client.crdt.blocking_types": ("SharedDict", "SharedFlag", "SharedSet"),
+    "client.crdt.contents": ("shared_contents",),
     "resolvers": ("Resolver", "Sibling", "keep_all", "last_write_wins", "union_of_sets"),
     "admin.redis_status": ("RedisStatus",),
     "admin.status": ("NodeStatus", "Status"),
@@ -124,6 +130,9 @@ __all__ = [
     "CONCURRENT",
     "AsyncClient",
     "AsyncExactKeys",
+    "AsyncSharedDict",
+    "AsyncSharedFlag",
+    "AsyncSharedSet",
     "AuthenticationError",
     "BackupError",
     "BackupNotFoundError",
@@ -154,6 +163,9 @@ __all__ = [
     "RedisStatus",
     "Resolver",
     "SettingsError",
+    "SharedDict",
+    "SharedFlag",
+    "SharedSet",
     "Sibling",
     "Status",
     "TooManySiblingsError",
@@ -173,6 +185,7 @@ __all__ = [
     "last_write_wins",
     "read_dataset",
     "redis_url",
+    "shared_contents",
     "start",
     "union_of_sets",
     "write_dataset",

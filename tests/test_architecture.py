@@ -42,6 +42,7 @@ LAYERS["core.node"] = {"core.repair"} | LAYERS["core.repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.reading"] = LAYERS["core.coordination"]
 LAYERS["core.redis"] = {"core.client", "core.exact"} | LAYERS["core.exact"]
+LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
 LAYERS["worker_thread"] = set()
 LAYERS["runtime"] = {"worker_thread"}
@@ -78,7 +79,7 @@ LAYERS |= {
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
     "pyarrow": {"storage", "codecs", "cli", "cluster", "actors"},
-    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim"},
+    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client"},
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},

@@ -63,7 +63,8 @@ def test_sync_and_async_clients_have_same_signatures() -> None:
             assert parameter.default == expected[one].default, f"{name}({one})"
             assert parameter.kind == expected[one].kind, f"{name}({one})"
     awaited = {n for n in theirs if inspect.iscoroutinefunction(getattr(AsyncClient, n))}
-    assert awaited == theirs.keys() - {"with_options", "share", "keys", "scan"}
+    shared_values = {"shared_set", "shared_dict", "shared_flag"}
+    assert awaited == theirs.keys() - {"with_options", "share", "keys", "scan"} - shared_values
 
 
 def test_connect_and_connect_async_have_same_parameters() -> None:

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.client.crdt.guard import OpenedKeys, check_plain
+from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.exact import AsyncExactKeys
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
@@ -37,6 +40,7 @@ from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import traced
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import (
     BadRequestError,
@@ -44,6 +48,7 @@ from dynamo_ray.errors import (
     DynamoError,
     OperationTimeoutError,
     OverloadedError,
+    TooManySiblingsError,
     UnavailableError,
 )
 from dynamo_ray.resolvers import Resolver, resolver_of
@@ -74,6 +79,7 @@ class AsyncClient:
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
+        self._opened = OpenedKeys()
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
@@ -155,7 +161,10 @@ class AsyncClient:
         KeyTooLargeError, TooManySiblingsError, OverloadedError.
         """
         row = put_row(key, value_bytes(value), context, ttl_s)
-        return await self._write(row, self._options(self._put_options, "w", w, strict, timeout_s))
+        options = self._options(self._put_options, "w", w, strict, timeout_s)
+        if self._opened:
+            await self._check_plain(row[0], row[1], options)
+        return await self._write(row, options)
 
     async def delete(
         self,
@@ -168,7 +177,10 @@ class AsyncClient:
     ) -> Written:
         """Delete the key by writing a tombstone. `context` and errors are the same as for `put`."""
         row = put_row(key, None, context, None)
-        return await self._write(row, self._options(self._put_options, "w", w, strict, timeout_s))
+        options = self._options(self._put_options, "w", w, strict, timeout_s)
+        if self._opened:
+            await self._check_plain(row[0], row[1], options)
+        return await self._write(row, options)
 
     async def update(
         self,
@@ -251,7 +263,7 @@ class AsyncClient:
                     raise unknown or error from None
                 # Older releases accept only a TTL, not an absolute expiry time.
                 row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
-            except (OverloadedError, UnavailableError):
+            except (OverloadedError, UnavailableError, TooManySiblingsError):
                 if unknown is None:
                     raise
                 # This attempt was not applied, but an earlier one may be (rule known-outcomes).
@@ -379,6 +391,47 @@ class AsyncClient:
 
         return await position.rows(lambda: self.more_keys(position), get)
 
+    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedSet:
+        """Return the set in `key`, whose concurrent changes merge. This sends no request.
+
+        With `ttl_s`, the whole set expires that many seconds after its last change, and every
+        change reads and rewrites it. All programs that change the set must then pass `ttl_s`.
+        """
+        return AsyncSharedSet(self._open(key, Kind.SET, ttl_s))
+
+    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedDict:
+        """Return the dict in `key`, whose concurrent changes merge. See `shared_set`."""
+        return AsyncSharedDict(self._open(key, Kind.DICT, ttl_s))
+
+    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedFlag:
+        """Return the flag in `key`, whose concurrent changes merge. See `shared_set`."""
+        return AsyncSharedFlag(self._open(key, Kind.FLAG, ttl_s))
+
+    def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
+        ttl_ms_of(ttl_s)
+        opened = CrdtKey(self, key_bytes(key), kind, ttl_s)
+        self._opened.add(opened.key)
+        return opened
+
+    async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
+        """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""
+        if self._opened.needs_check(key, value):
+            found = await self.get(key, timeout_s=options.timeout_s)
+            check_plain(found.values, is_delete=value is None)
+            self._opened.pop(key, None)
+
+    async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
+        await self._write(put_row(key, None, context, None), self._options(self._put_options))
+
+    def _time_budget(self) -> TimeBudget:
+        """Return the time limit for a call that consists of several requests."""
+        return TimeBudget.of(self._shared.traffic.overall_s(self._get_options.timeout_s))
+
+    async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
+        """Acquire the lock under which this process reads and then writes `key`."""
+        with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
+            return await self._shared.turns.take(key, left_s)
+
     @property
     def exact(self) -> AsyncExactKeys:
         """The API for exact keys, which are linearizable and have a separate namespace."""
@@ -411,7 +464,7 @@ class AsyncClient:
         if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
             return None
         options = self._get_options, self._put_options
-        return DirectCalls(requests, options, self._resolver, background, user)
+        return DirectCalls(requests, options, self._resolver, self._opened, background, user)
 
     @property
     def session(self) -> Session:
@@ -484,12 +537,24 @@ class AsyncClient:
         ttl_s: float | None,
         options: BatchOptions,
     ) -> dict[Key, Written]:
+        if self._opened and (refused := await self._refused(good, options)):
+            good = {key: value for key, value in good.items() if key not in refused}
+            wrong = wrong | refused
         if wrong and isinstance(contexts, Mapping):
             contexts = {key: one for key, one in contexts.items() if key not in wrong}
         columns = put_columns(list(good), list(good.values()), contexts, ttl_s)
         with self._in_flight:
             results = await self._shared.puts.many(columns, options)
         return outcomes_of(good, results, written_of, wrong)
+
+    async def _refused(
+        self, items: Mapping[Key, bytes | None], options: BatchOptions
+    ) -> dict[Any, DynamoError]:
+        """Return the errors of those plain writes among `items` that `_check_plain` refuses."""
+        keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]
+        checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
+        outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)
+        return {key: one for key, one in outcomes if isinstance(one, DynamoError)}
 
 
 class _InFlight:

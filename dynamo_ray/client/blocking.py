@@ -22,6 +22,7 @@ from dynamo_ray.client.background import (
 )
 from dynamo_ray.client.blocking_exact import ExactKeys
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, value_to_update
@@ -253,6 +254,18 @@ class Client(BlockingMethods):
     @wraps_async(AsyncClient.ask)
     def ask(self, kind: int, fields: Sequence[Any]) -> Any:
         return self._call("ask", kind, fields)
+
+    @documented_like(AsyncClient.shared_set)
+    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> SharedSet:
+        return SharedSet(self, key, ttl_s)
+
+    @documented_like(AsyncClient.shared_dict)
+    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> SharedDict:
+        return SharedDict(self, key, ttl_s)
+
+    @documented_like(AsyncClient.shared_flag)
+    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> SharedFlag:
+        return SharedFlag(self, key, ttl_s)
 
     @property
     def exact(self) -> ExactKeys:

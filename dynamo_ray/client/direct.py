@@ -12,6 +12,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.crdt.guard import OpenedKeys
 from dynamo_ray.client.exact_operations import found_of
 from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.rows import Key, Row, key_bytes, put_row, value_bytes
@@ -41,12 +42,14 @@ class DirectCalls:
         requests: SingleRequests,
         options: tuple[BatchOptions, BatchOptions],
         resolver: Resolver | None,
+        opened: OpenedKeys,
         background: BackgroundLoop,
         user: User,
     ) -> None:
         self.requests = requests
         self._get_options, self._put_options = options
         self._resolver = resolver
+        self._opened = opened
         self._background = background
         self._user = user
         self._spare: list[_Waiter] = []
@@ -89,6 +92,8 @@ class DirectCalls:
         return self._write(put_row(key, None, context, None), arguments, defaults)
 
     def _write(self, row: Row, arguments: Arguments, defaults: Arguments) -> Written | None:
+        if row[0] in self._opened:  # the slow path checks whether it holds a shared value
+            return None
         options = self._put_options
         if arguments or defaults:
             options = _overridden(options, "w", defaults, arguments)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
+from dynamo_ray.client.crdt.encoding import merged_payload
+from dynamo_ray.client.crdt.guard import check_plain
+from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
@@ -13,6 +16,7 @@ from dynamo_ray.core.versions.version import (
     PAYLOAD_AT,
     WALL_AT,
     Kind,
+    State,
     clock_of,
     decode,
     is_simple,
@@ -93,6 +97,7 @@ class PyFoundBase:
         """The key's value, or None if the key does not exist.
 
         Concurrent values are merged by the client's resolver. Without one, raises ConflictError.
+        The siblings of a shared set, dict or flag need no resolver.
         """
         state = self._state
         if state is None:
@@ -152,6 +157,8 @@ class Found(Kept):
         siblings = self.siblings
         values = tuple(dict.fromkeys(sibling.value for sibling in siblings))
         if len(values) > 1:
+            if all(map(is_shared, values)):
+                return merged_payload(values)
             if self._resolver is None:
                 raise ConflictError(values)
             return self._resolver(siblings)
@@ -186,7 +193,13 @@ class Found(Kept):
         return f"Found({what}{', degraded' if self.degraded else ''})"
 
 
+def state_of(found: Found) -> State:
+    """Return the clock and the versions that a get has read."""
+    return decode(found._state or EMPTY_CLOCK)
+
+
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
+    check_plain(found.values)
     value = found.resolved(resolver)
     return resolved_bytes(value) if found.found else None
 
@@ -195,20 +208,32 @@ def left_ms(found: Found, now_ms: int) -> int:
     """Return how many ms the value in `found` has left until it expires, at wall time `now_ms`."""
     # If `now_ms` is before the write or after the expiry, this machine's system clock must differ
     # from the nodes'. Return the value's full lifetime then.
-    versions = decode(found._state or EMPTY_CLOCK).versions
+    versions = state_of(found).versions
     lifetime_ms = max(v.expiry_ms - v.wall_ms for v in versions if v.expiry_ms == found.expiry_ms)
     left = found.expiry_ms - now_ms
     return left if 0 < left < lifetime_ms else max(1, lifetime_ms)
 
 
 def shown_at(state: bytes, now_ms: int) -> tuple[Sibling, ...]:
-    """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`."""
+    """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
+
+    The siblings of a shared set, dict or flag are merged into one value.
+    """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
         is_value = state[KIND_AT] == Kind.VALUE
         return (Sibling(state[PAYLOAD_AT:], wall_ms),) if is_value else ()
     siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
-    return tuple({sibling.value: sibling for sibling in siblings}.values())
+    return folded(tuple({sibling.value: sibling for sibling in siblings}.values()))
+
+
+def folded(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
+    """Return `siblings`, with those of a shared set, dict or flag merged into one."""
+    shared = [sibling for sibling in siblings if is_shared(sibling.value)]
+    if len(shared) < 2:
+        return siblings
+    merged = Sibling(merged_payload(one.value for one in shared), max(x.wall_ms for x in shared))
+    return (merged, *(sibling for sibling in siblings if not is_shared(sibling.value)))
 
 
 def _shown(values: Sequence[bytes]) -> str:

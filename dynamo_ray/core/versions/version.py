@@ -243,12 +243,16 @@ def versions_of(state: bytes) -> list[bytes]:
     return [state[start:end] for start, end in pairwise(version_offsets(state))]
 
 
+def value_hash(payload: bytes) -> bytes:
+    """Return the hash that stands for a value in a purged version."""
+    return blake2b(payload, digest_size=HASH_BYTES).digest()
+
+
 def purged(version: Version) -> Version:
     """Return `version` with its value, if any, replaced by a hash, as is done after it expires."""
     if version.kind != Kind.VALUE:
         return version
-    hashed = blake2b(version.payload, digest_size=HASH_BYTES).digest()
-    return version._replace(kind=int(Kind.PURGED), payload=hashed)
+    return version._replace(kind=int(Kind.PURGED), payload=value_hash(version.payload))
 
 
 def is_expired(version: Version, now_ms: int) -> bool:

@@ -1,0 +1,1 @@
+"""Shared sets, dicts and flags: ordinary keys whose concurrent changes merge without conflicts."""

@@ -1,0 +1,101 @@
+"""Conversion between Python objects and the items and fields of shared values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from itertools import chain
+from operator import index
+from typing import Any
+
+import msgpack
+
+from dynamo_ray.client.crdt.encoding import decode
+from dynamo_ray.core.crdt.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
+from dynamo_ray.core.crdt.header import is_shared
+from dynamo_ray.core.crdt.value import Entry, Kind
+from dynamo_ray.errors import BadRequestError, WrongTypeError
+
+INTEGERS = range(-(2**63), 2**64)
+
+
+def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | bool | None:
+    """Decode the value of a shared set, dict or flag into a frozenset, dict or bool.
+
+    `value` comes from `get`, `scan`, a dump or `read_dataset`. Returns None if it is a plain value.
+    """
+    if value is None or not is_shared(value):
+        return None
+    decoded = decode(value)
+    match shown_kind(decoded):
+        case Kind.SET:
+            return items_in(decoded.entries(), None)
+        case Kind.DICT:
+            return dict_of(decoded.entries())
+        case Kind.FLAG:
+            return FLAG in decoded.entries()
+
+
+def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
+    return {name: _unpacked(field) for name, field in fields_in(entries).items()}
+
+
+def checked_items(*iterables: Iterable[Any]) -> list[Item]:
+    """Return the distinct items of the iterables. Raises BadRequestError if one is invalid."""
+    return list(dict.fromkeys(map(_checked_item, chain.from_iterable(iterables))))
+
+
+def _checked_item(item: Any) -> Item:
+    if isinstance(item, str):
+        return _checked_text(item)
+    if isinstance(item, bytes):
+        return bytes(item)
+    if isinstance(item, bool) or not hasattr(item, "__index__"):
+        raise WrongTypeError(
+            f"an item of a shared set must be str, bytes or int, not {type(item).__name__};"
+            " encode it first, for example with json.dumps"
+        )
+    number = index(item)
+    if number not in INTEGERS:
+        raise BadRequestError("an int in a shared set must fit in 64 bits; add it as a str instead")
+    return number
+
+
+def _checked_text(text: str) -> str:
+    try:
+        return str.encode(text).decode()  # also turns a subclass, such as a StrEnum, into a str
+    except UnicodeEncodeError as error:
+        raise BadRequestError(
+            f"the text cannot be encoded as UTF-8 ({error}); remove its surrogate characters"
+        ) from None
+
+
+def checked_name(name: Any) -> str:
+    if not isinstance(name, str):
+        raise WrongTypeError(
+            f"the keys of a shared dict must be str, not {type(name).__name__}; convert it with str"
+        )
+    return _checked_text(name)
+
+
+def checked_fields(given: Mapping[str, Any]) -> dict[str, Field]:
+    """Pack the values to assign to a dict. Raises BadRequestError if one is invalid."""
+    return {checked_name(name): _packed(name, value) for name, value in given.items()}
+
+
+def _packed(name: str, value: Any) -> Field:
+    if isinstance(value, AbstractSet):
+        return frozenset(checked_items(value))
+    try:
+        packed = bytes(msgpack.packb(value))
+        _unpacked(packed)  # a dict with tuples as keys can be packed, but would break every read
+    except (TypeError, ValueError, OverflowError) as error:
+        raise WrongTypeError(
+            f"the value for {name!r} cannot be stored in a shared dict ({error}); use a set, or"
+            " None, bool, int, float, str, bytes and lists and dicts of these"
+        ) from None
+    return packed
+
+
+def _unpacked(field: Field) -> Any:
+    return msgpack.unpackb(field, strict_map_key=False) if isinstance(field, bytes) else field

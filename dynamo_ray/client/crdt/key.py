@@ -1,0 +1,242 @@
+"""The requests that read and edit the key of a shared value.
+
+    addition     put a reservation ─► put the new entries in its place
+    removal      get ─► put the names that are removed, or the folded value if that is small
+    assignment   put a reservation ─► get ─► put both changes, or the folded value
+
+Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
+the put's own dot. It is therefore harmless if such a put is minted twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo_ray import runtime
+from dynamo_ray.client.crdt.encoding import decode, encode
+from dynamo_ray.client.results import CONCURRENT, Found, state_of
+from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.crdt.entries import Edit, shown_kind
+from dynamo_ray.core.crdt.folding import fold
+from dynamo_ray.core.crdt.header import header
+from dynamo_ray.core.crdt.names import BLOCK, reserved_dot
+from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, merge, removal
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.version import decode_clock
+from dynamo_ray.errors import (
+    BadRequestError,
+    DynamoError,
+    OperationTimeoutError,
+    OverloadedError,
+    TooManySiblingsError,
+    UnavailableError,
+    ValueTooLargeError,
+    WrongTypeError,
+)
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.async_client import AsyncClient
+
+TRIES = 12
+PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
+MAX_PAUSE_S = 0.25
+
+
+class Reservation(NamedTuple):
+    dot: Dot
+    context: bytes
+
+
+class CrdtKey(NamedTuple):
+    """The key of a shared value of one kind, as used through one client."""
+
+    client: AsyncClient
+    key: bytes
+    kind: Kind
+    ttl_s: float | None
+
+    async def read(self) -> Value:
+        """Return the merge of the key's siblings. Raises WrongTypeError if it has another type."""
+        found = await self.client.get(self.key)
+        return _checked(merge(map(decode, found.values)), self.kind)
+
+    async def apply(self, edit: Edit) -> Collection[Entry]:
+        """Make a change in one atomic write, and return the entries that it removed."""
+        if len(edit.adds) > BLOCK:
+            raise BadRequestError(f"one call can add at most {BLOCK:,} items; use a key per item")
+        if not edit.adds and edit.removes is None:
+            return ()
+        return await _Change(self, edit).run()
+
+    async def delete(self) -> None:
+        await self.client._delete_unchecked(self.key, (await self.client.get(self.key)).context)
+
+
+class _Change:
+    """The requests of one edit, including its retries when the key has too many siblings."""
+
+    def __init__(self, target: CrdtKey, edit: Edit) -> None:
+        self._client, self._key, self._kind, self._ttl_s = target
+        self._edit = edit
+        self._budget = self._client._time_budget()
+        self._reservation: Reservation | None = None
+        self._lock: UpdateLock | None = None
+        self._must_fold = self._ttl_s is not None  # no sibling may expire before the others
+
+    async def run(self) -> Collection[Entry]:
+        try:
+            return await self._with_retries()
+        except WrongTypeError:
+            if self._reservation is not None:  # readers of a plain value would see it as a conflict
+                with suppress(DynamoError):
+                    await self._client._delete_unchecked(self._key, self._reservation.context)
+            raise
+        finally:
+            if self._lock is not None:
+                self._lock.end()
+
+    async def _with_retries(self) -> Collection[Entry]:
+        refusal: TooManySiblingsError | None = None
+        for tries in range(TRIES):
+            try:
+                if refusal is not None:
+                    await self._make_room(refusal, tries)
+                return await self._attempt()
+            except TooManySiblingsError as error:
+                refusal = error
+            if self._budget.is_exhausted:
+                break
+        raise OverloadedError(1, "too many clients are changing this shared value at once")
+
+    async def _attempt(self) -> Collection[Entry]:
+        reads = self._must_fold or self._edit.removes is not None
+        if reads:
+            await self._take_lock()
+        if self._edit.adds and self._reservation is None:
+            self._reservation = await self._reserve()
+        if reads:
+            return await self._read_and_write(self._must_fold)
+        await self._add()
+        return ()
+
+    async def _take_lock(self) -> None:
+        # Concurrent folds would each leave a copy of the whole value as a sibling.
+        if self._lock is None:
+            self._lock = await self._client._lock(self._key, self._budget)
+
+    async def _reserve(self) -> Reservation:
+        for _ in range(TRIES):
+            try:
+                context = await self._put(header(self._kind), CONCURRENT)
+            except OperationTimeoutError as error:  # a reservation alone changes nothing
+                raise OperationTimeoutError(error.required, error.received, False) from None
+            if (dot := reserved_dot(decode_clock(context[CLOCK_AT:]))) is not None:
+                return Reservation(dot, context)
+        raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")
+
+    async def _add(self) -> None:
+        assert self._reservation is not None
+        dot, context = self._reservation
+        unknown = None
+        if policy.is_fold_due(dot):
+            # An addition must not depend on a read, so it goes on if the fold fails.
+            try:
+                await self._take_lock()
+                await self._read_and_write(must_fold=True)
+                return
+            except OperationTimeoutError as error:
+                unknown = error if error.maybe_applied else None
+            except (UnavailableError, OverloadedError, TooLargeError):
+                pass
+        try:
+            await self._put(encode(addition(self._kind, dot, self._edit.adds)), context)
+        except DynamoError as error:
+            raise unknown or error from None  # rule known-outcomes
+
+    async def _read_and_write(self, must_fold: bool) -> Collection[Entry]:
+        found = await self._get()
+        state = state_of(found)
+        folded = _checked(fold(self._kind, state, decode), self._kind)
+        removed = {} if self._edit.removes is None else folded.find(self._edit.removes)
+        change, context = removal(self._kind, removed), CONCURRENT
+        if self._reservation is not None:
+            dot, context = self._reservation
+            change = merge([change, addition(self._kind, dot, self._edit.adds)])
+        elif not removed:
+            return ()
+        if must_fold or policy.should_fold(state):
+            whole = replace(merge([folded, change]), clock_writers=folded.clock_writers)
+            try:
+                await self._replace(found, whole)
+                return removed.values()
+            except TooLargeError:
+                if must_fold:
+                    raise
+        await self._put(encode(change), context)
+        return removed.values()
+
+    async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
+        """Prepare the next attempt after a put was refused for the number or size of siblings."""
+        await self._take_lock()
+        if tries > 1:
+            with self._budget.step():
+                await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
+        if self._reservation is not None or not self._edit.adds:
+            self._must_fold = True
+            return
+        found = await self._get()
+        state = state_of(found)
+        if policy.is_crowded(state, refusal.siblings, refusal.limit):  # or another call has folded
+            await self._replace(found, fold(self._kind, state, decode))
+
+    async def _get(self) -> Found:
+        with self._budget.step() as left_s:
+            return await self._client.get(self._key, timeout_s=left_s)
+
+    async def _put(self, payload: bytes, context: bytes) -> bytes:
+        with _explaining_size(), self._budget.step() as left_s:
+            written = await self._client.put(
+                self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
+            )
+        return written.context
+
+    async def _replace(self, found: Found, whole: Value) -> None:
+        payload = encode(whole)
+        with _explaining_size():
+            await self._client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+
+
+def _checked(value: Value, kind: Kind) -> Value:
+    held = shown_kind(value, kind)
+    if held != kind:
+        name = held.name.lower()
+        raise WrongTypeError(
+            f"the key holds a shared {name}, not a {kind.name.lower()}; open it with shared_{name},"
+            " or use another key"
+        )
+    return value
+
+
+@contextmanager
+def _explaining_size() -> Iterator[None]:
+    try:
+        yield
+    except ValueTooLargeError as error:
+        raise TooLargeError(error.limit, error.size) from None
+
+
+class TooLargeError(ValueTooLargeError):
+    """A shared value, or one change of it, is longer than the cluster allows."""
+
+    def __init__(self, limit: int, size: int) -> None:
+        super().__init__(limit, size)
+        self.args = (
+            f"the shared value would have {size:,} bytes but the limit is {limit:,}; remove enough"
+            " items in one call to get below it, and use a key per item for larger collections",
+        )

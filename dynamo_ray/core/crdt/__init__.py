@@ -1,0 +1,1 @@
+"""The CRDT behind shared sets, dicts and flags: its merge, its edits, and folding of siblings."""

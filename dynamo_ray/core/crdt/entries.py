@@ -1,0 +1,120 @@
+"""How sets, dicts and flags are represented as entries, and how each change edits the entries.
+
+    item                        an item of a set: str, bytes or int
+    ()                          a flag that is set
+    (field,)                    a field of a dict that holds a set, possibly an empty one
+    (field, item)               an item of that set
+    (field, wall ms, packed)    a value that was assigned to the field
+
+The shapes do not overlap, so a write of the wrong type cannot damage a key's entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.crdt.value import Entry, Kind, Value
+
+Item = str | bytes | int
+Field = bytes | frozenset[Item]
+"""The content of a dict's field: a packed value or a set."""
+FLAG: Entry = ()
+
+
+class Edit(NamedTuple):
+    """A change: remove the entries that match `removes` among those read, and add `adds`."""
+
+    adds: tuple[Entry, ...] = ()
+    removes: Callable[[Entry], bool] | None = None
+
+
+def kind_of(entry: Entry) -> Kind:
+    if type(entry) is not tuple:
+        return Kind.SET
+    return Kind.DICT if entry else Kind.FLAG
+
+
+def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
+    """Return the kind as which to read `value`: `wanted`, unless all entries are of other kinds."""
+    kinds = set()
+    for entry in value.entries():
+        kinds.add(kind_of(entry))
+        if wanted in kinds:
+            return wanted
+    return min(kinds, default=wanted or value.kind)
+
+
+# ---- sets. `field` names the dict's field that holds the set, or is None for a set of its own.
+
+
+def items_in(entries: Iterable[Any], field: str | None) -> frozenset[Item]:
+    if field is None:
+        return frozenset([entry for entry in entries if type(entry) is not tuple])
+    return frozenset([entry[1] for entry in entries if _is_item_of(field, entry)])
+
+
+def add_items(items: Iterable[Item], field: str | None) -> Edit:
+    if field is None:
+        return Edit(tuple(items))
+    pairs = [(field, item) for item in items]
+    return Edit(((field,), *pairs) if pairs else ())
+
+
+def remove_items(matches: Callable[[Any], bool], field: str | None) -> Edit:
+    if field is None:
+        return Edit(removes=lambda entry: type(entry) is not tuple and matches(entry))
+    return Edit(removes=lambda entry: _is_item_of(field, entry) and matches(entry[1]))  # type: ignore[index]
+
+
+def _is_item_of(field: str, entry: Entry) -> bool:
+    return type(entry) is tuple and len(entry) == 2 and entry[0] == field
+
+
+# ---- dicts
+
+
+def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
+    """Return a dict's fields, sorted by name.
+
+    Of concurrent assignments, the latest by its writer's clock wins. A set wins over all of them.
+    """
+    fields: dict[str, Field] = {}
+    sets: dict[str, set[Item]] = {}
+    assigned = []
+    for entry in entries:
+        if kind_of(entry) != Kind.DICT:
+            continue
+        if len(entry) == 3:
+            assigned.append(entry)
+        else:
+            sets.setdefault(entry[0], set()).update(entry[1:])
+    fields.update((field, packed) for field, _, packed in sorted(assigned))
+    fields.update((field, frozenset(items)) for field, items in sets.items())
+    return dict(sorted(fields.items()))
+
+
+def assign(fields: Mapping[str, Field], wall_ms: int) -> Edit:
+    """Return the edit that replaces all that a read finds in these fields."""
+    adds: list[Entry] = []
+    for field, content in fields.items():
+        if isinstance(content, bytes):
+            adds.append((field, wall_ms, content))
+        else:
+            adds += [(field,), *((field, item) for item in content)]
+    return remove_fields(fields.keys())._replace(adds=tuple(adds))
+
+
+def remove_fields(fields: Collection[str] | None) -> Edit:
+    """Return the edit that removes these fields, or all fields if `fields` is None."""
+
+    def removes(entry: Any) -> bool:
+        return kind_of(entry) == Kind.DICT and (fields is None or entry[0] in fields)
+
+    return Edit(removes=removes)
+
+
+# ---- flags
+
+SET_FLAG = Edit((FLAG,))
+CLEAR_FLAG = Edit(removes=lambda entry: entry == FLAG)

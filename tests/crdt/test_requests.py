@@ -1,0 +1,196 @@
+"""The requests that shared values make, their limits, and their outcomes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import wraps
+
+import pytest
+
+from dynamo_ray import OperationTimeoutError, UnavailableError, ValueTooLargeError
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.settings import settings_from
+from tests.server.loopback import Loopback, run
+
+
+def on_cluster(**limits):
+    """Return a decorator that runs an async test with a client of a new three-node cluster."""
+
+    def decorate(test):
+        async def scenario(folder, **fixtures):
+            async with Loopback(folder, 3, 1, settings_from({"limits": limits})) as cluster:
+                await test(cluster, await cluster.connect(), **fixtures)
+
+        @wraps(test, assigned=("__name__", "__doc__"))
+        def wrapper(tmp_path, monkeypatch):
+            wants = "monkeypatch" in test.__code__.co_varnames
+            run(scenario(tmp_path, **({"monkeypatch": monkeypatch} if wants else {})))
+
+        del wrapper.__wrapped__
+        return wrapper
+
+    return decorate
+
+
+def recording(client):
+    """Return a copy of `client`, and the list to which it appends the kind of each request."""
+    kinds = []
+    return client.with_options(trace=lambda trace: kinds.append(trace.operation)), kinds
+
+
+async def size_of(client, key):
+    return sum(len(sibling.value) for sibling in (await client.get(key)).siblings)
+
+
+@on_cluster()
+async def test_removed_item_stays_away_while_a_node_is_down(cluster, phone):
+    laptop = await cluster.connect()
+    await phone.shared_set("cart").update(["milk", "eggs"])
+    await cluster.kill_node("n2")
+    await asyncio.gather(
+        phone.shared_set("cart").add("bread"), laptop.shared_set("cart").discard("eggs")
+    )
+    await cluster.start_all()
+    cart = phone.with_options(r=3).shared_set("cart")
+    assert sorted([item async for item in cart]) == ["bread", "milk"]
+    assert await cart.contains("milk")
+
+
+@on_cluster()
+async def test_addition_reads_nothing(cluster, client):
+    client, kinds = recording(client)
+    await client.shared_set("set").add("a")
+    await client.shared_dict("dict").set("tags").add("a")
+    await client.shared_flag("flag").set()
+    assert kinds == ["put"] * 6
+
+
+@on_cluster()
+async def test_additions_succeed_without_a_read_quorum(cluster, client):
+    await cluster.kill_node("n1")
+    await cluster.kill_node("n2")
+    for item in range(2 * policy.FOLD_PERIOD):
+        await client.with_options(w=1).shared_set("set").add(item)
+    assert len(await client.with_options(r=1).shared_set("set").read()) == 2 * policy.FOLD_PERIOD
+
+
+@on_cluster()
+async def test_additions_alone_keep_the_siblings_few(cluster, client):
+    for item in range(200):
+        await client.shared_set("set").add(item)
+        assert len((await client.get("set")).siblings) <= 2 * policy.FOLD_PERIOD
+    assert await client.shared_set("set").read() == set(range(200))
+
+
+@on_cluster(siblings=32)
+async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster, client):
+    """Fifty clients once summed to the wrong total in Riak (riak issue 415)."""
+    clients = [await cluster.connect() for _ in range(10)]
+    await asyncio.gather(*(clients[n % 10].shared_set("set").add(n) for n in range(150)))
+    await asyncio.gather(*(clients[n % 10].shared_set("set").discard(n) for n in range(50, 150)))
+    assert await client.shared_set("set").read() == set(range(50))
+
+
+@on_cluster()
+async def test_changes_of_a_large_set_are_small(cluster, client):
+    big = client.shared_set("set")
+    await big.update(f"item-{n:09}" for n in range(10_000))
+    before = await size_of(client, "set")
+    await big.add("one more")
+    await big.discard("item-000000007")
+    assert before < await size_of(client, "set") < before + 200
+    items = await big.read()
+    assert len(items) == 10_000 and "item-000000007" not in items
+
+
+@on_cluster()
+async def test_emptied_set_is_one_short_value(cluster, client):
+    """A deleted map once left a tombstone as a sibling in Riak (yokozuna issue 423)."""
+    cart = client.shared_set("set")
+    for item in range(100):
+        await cart.update([item, -item - 1])
+        await cart.discard(item)
+    await cart.clear()
+    (value,) = (await client.get("set")).values
+    assert len(value) < 200
+
+
+@on_cluster(value_bytes=2000, siblings=8)
+async def test_set_that_outgrows_a_value_says_so_and_can_be_shrunk(cluster, client):
+    big, added = client.shared_set("set"), []
+    with pytest.raises(ValueTooLargeError, match="use a key per item"):
+        for n in range(20):
+            await big.add(item := f"{n:500}")
+            added.append(item)
+    assert await big.read() == set(added)
+    await big.difference_update(added[1:])
+    await big.add("fits")
+    assert await big.read() == {added[0], "fits"}
+
+
+@on_cluster()
+async def test_whole_set_expires_after_its_last_change(cluster, client):
+    cart = client.shared_set("cart", ttl_s=10)
+    await cart.add("milk")
+    await asyncio.sleep(8)
+    await cart.add("eggs")
+    await asyncio.sleep(8)
+    assert await cart.read() == {"milk", "eggs"}
+    await client.shared_set("cart").discard("eggs")  # keeps the expiry
+    await asyncio.sleep(3)
+    assert not (await client.get("cart")).found
+    await cart.add("tea")
+    assert await cart.read() == {"tea"}
+
+
+@on_cluster()
+async def test_later_assignment_wins_whatever_the_clocks_say(cluster, client, monkeypatch):
+    user = client.shared_dict("user")
+    await user.update(city="Paris")
+    with monkeypatch.context() as patch:
+        patch.setattr("dynamo_ray.client.crdt.async_types.runtime", ClockInThePast)
+        await user.update(city="Oslo")
+    assert await user.get("city") == "Oslo"
+
+
+class ClockInThePast:
+    @staticmethod
+    def wall_ms():
+        return 1
+
+
+@on_cluster()
+async def test_timeout_of_a_reservation_is_reported_as_no_change(cluster, client):
+    cluster.hang("n1")
+    cluster.hang("n2")
+    with pytest.raises(OperationTimeoutError, match="nothing was changed") as caught:
+        await client.with_options(timeout_s=0.3).shared_set("set").add("a")
+    assert not caught.value.maybe_applied
+    cluster.wake("n1")
+    cluster.wake("n2")
+    await cluster.settled()
+    assert await client.with_options(r=3).shared_set("set").read() == set()
+
+
+@on_cluster()
+async def test_addition_whose_fold_may_be_applied_is_not_reported_as_failed(
+    cluster, client, monkeypatch
+):
+    async def refuse(*_, **__):
+        raise UnavailableError(2, 1)
+
+    async def time_out(*_):
+        monkeypatch.setattr(AsyncClient, "put", refuse)
+        raise OperationTimeoutError(2, 1, True)
+
+    monkeypatch.setattr(policy, "FOLD_PERIOD", 1)
+    monkeypatch.setattr(AsyncClient, "write_back", time_out)
+    with pytest.raises(OperationTimeoutError, match="may have been applied"):
+        await client.shared_set("set").add("a")
+
+
+@on_cluster()
+async def test_async_values_have_no_truth_value(cluster, client):
+    with pytest.raises(TypeError, match="await a read"):
+        bool(client.shared_flag("flag"))

@@ -1,0 +1,268 @@
+"""The interfaces of shared sets, dicts and flags, with a blocking client over real sockets."""
+
+from __future__ import annotations
+
+import enum
+import pickle
+import random
+from collections.abc import MutableMapping, MutableSet
+
+import numpy as np
+import pytest
+
+import dynamo_ray
+from dynamo_ray import BadRequestError, BatchError, WrongTypeError, shared_contents
+from dynamo_ray.client.crdt import guard
+from tests.server.loopback import Threaded
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Threaded(tmp_path_factory.mktemp("shared"), nodes=3, coordinators=1) as threaded:
+        yield threaded
+
+
+@pytest.fixture
+def connect(cluster):
+    clients = []
+
+    def connect():
+        clients.append(dynamo_ray.connect(address=cluster.address, token=cluster.cluster.token))
+        return clients[-1]
+
+    yield connect
+    for client in clients:
+        client.close()
+
+
+@pytest.fixture
+def client(connect):
+    return connect()
+
+
+@pytest.fixture
+def key(request):
+    return request.node.name
+
+
+def outcome(operation, target):
+    try:
+        result = operation(target)
+    except KeyError as error:
+        return KeyError, error.args
+    return None if result is target else result
+
+
+def test_set_behaves_like_a_python_set(client, key):
+    shared, model, rng = client.shared_set(key), set(), random.Random(1)
+    assert isinstance(shared, MutableSet)
+    items = ["a", "b", b"a", 0, 1, -(2**63), "", "é"]
+    with_item = ["add", "discard", "remove", "__contains__"]
+    with_set = """update difference_update intersection_update symmetric_difference_update __ior__
+        __isub__ __iand__ __ixor__ __eq__ __ne__ __le__ __lt__ __ge__ __gt__ __or__ __and__ __sub__
+        __xor__ __rsub__ union intersection difference symmetric_difference issubset issuperset
+        isdisjoint""".split()
+    calls = [(name, [rng.choice(items)]) for name in with_item * 12]
+    calls += [(name, [set(rng.sample(items, rng.randrange(6)))]) for name in with_set * 4]
+    calls += [("clear", []), ("__len__", [])] * 3
+    rng.shuffle(calls)
+    for name, arguments in calls:
+
+        def call(target, name=name, arguments=arguments):
+            return getattr(target, name)(*arguments)
+
+        assert outcome(call, shared) == outcome(call, model), (name, arguments)
+        assert set(shared) == model and bool(shared) == bool(model)
+
+
+def test_dict_behaves_like_a_python_dict(client, key):
+    shared, model, rng = client.shared_dict(key), {}, random.Random(2)
+    assert isinstance(shared, MutableMapping)
+    values = [None, True, 1.5, "x", b"y", [1, [2]], {"a": {1: 2}}, set(), {"t", 3}]
+    for _ in range(150):
+        field, value = rng.choice("abc"), rng.choice(values)
+        name, *arguments = rng.choice(
+            [
+                *[("__setitem__", field, value)] * 3,
+                ("update", {field: value, "d": 1}),
+                ("update", [(field, value)]),
+                ("__ior__", {field: value}),
+                ("setdefault", field, value),
+                ("__getitem__", field),
+                ("__delitem__", field),
+                ("__contains__", field),
+                ("get", field, 7),
+                ("pop", field),
+                ("pop", field, None),
+                ("__or__", {"z": 1}),
+                ("__len__",),
+                ("clear",),
+            ]
+        )
+
+        def call(target, name=name, arguments=arguments):
+            return getattr(target, name)(*arguments)
+
+        assert outcome(call, shared) == outcome(call, model), (name, arguments)
+        assert shared == model and dict(shared.items()) == model
+
+
+def test_flag_behaves_like_an_event(client, key):
+    flag = client.shared_flag(key)
+    assert not flag.is_set() and not flag
+    flag.set()
+    flag.set()
+    assert flag.is_set() and flag
+    flag.clear()
+    assert not flag.is_set()
+
+
+def test_set_in_a_field_changes_item_by_item(client, key):
+    user = client.shared_dict(key)
+    user.update(name="Ada", tags="not a set yet")
+    tags = user.set("tags")
+    tags.update(["new", "admin"])
+    tags.discard("new")
+    assert user == {"name": "Ada", "tags": {"admin"}}
+    tags.clear()
+    assert user["tags"] == set(), "the value that the set has replaced does not return"
+    del user["tags"]
+    assert list(user) == ["name"]
+    with pytest.raises(TypeError, match="remove the field"):
+        tags.delete_key()
+
+
+def test_shared_values_are_accepted_as_arguments(client, key):
+    one, other = client.shared_set(key), client.shared_set(key + "2")
+    user = client.shared_dict(key + "3")
+    one.update(item for item in "ab" if item not in other)  # the generator uses the client
+    other |= one
+    user["both"] = other
+    assert one == other and {"a", "b"} == one and user == {"both": {"a", "b"}}
+    one -= one
+    assert not one
+
+
+def test_lookups_of_impossible_items_find_nothing(client, key):
+    cart, user = client.shared_set(key), client.shared_dict(key + "2")
+    cart.add("a")
+    cart.discard(1.5)
+    assert None not in cart and 5 not in user and cart == {"a"}
+
+
+def test_subclasses_and_numpy_integers_are_stored_as_plain_items(client, key):
+    cart = client.shared_set(key)
+    cart.update([enum.StrEnum("Fruit", ["pear"]).pear, np.int64(3), np.str_("fig")])
+    assert sorted(map(repr, cart)) == ["'fig'", "'pear'", "3"]
+
+
+@pytest.mark.parametrize("item", [1.5, True, None, ("a", "b"), ["a"], 2**64, "\ud800"], ids=ascii)
+def test_invalid_item_fails_the_whole_call(client, key, item):
+    with pytest.raises(BadRequestError):
+        client.shared_set(key).update(["fine", item])
+    assert not client.get(key).found
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{1: 1}, {"a": object()}, {"a": {(1, 2): 3}}, {"a": [{1}]}, {"a": 2**64}, {"a": {1.5}}],
+)
+def test_invalid_field_fails_the_whole_call(client, key, fields):
+    with pytest.raises(WrongTypeError):
+        client.shared_dict(key).update({"fine": 1} | fields)
+    assert not client.get(key).found
+
+
+def test_popping_an_arbitrary_item_is_refused(client, key):
+    for pop in (client.shared_set(key).pop, client.shared_dict(key).popitem):
+        with pytest.raises(TypeError, match="two programs could pop the same"):
+            pop()
+
+
+def test_reading_or_removing_creates_no_key(client, key):
+    cart = client.shared_set(key)
+    cart.discard("a")
+    cart.clear()
+    cart.update([])
+    assert not cart and not client.get(key).found
+
+
+def test_shared_value_can_be_pickled_for_a_task(client, key):
+    pickle.loads(pickle.dumps(client.shared_dict(key).set("tags"))).add("a")
+    assert client.shared_dict(key) == {"tags": {"a"}}
+
+
+def test_get_returns_one_value_whatever_the_resolver(client, key):
+    for item in "abc":
+        client.shared_set(key).add(item)
+    found = client.with_options(resolver=dynamo_ray.last_write_wins).get(key)
+    assert len(found.values) > 1
+    assert shared_contents(found.value) == shared_contents(client.get(key).value) == set("abc")
+    assert shared_contents(b"plain") is None and shared_contents(None) is None
+
+
+def test_value_can_be_copied_to_another_key(client, key):
+    user, copy = client.shared_dict(key), client.shared_dict(key + "2")
+    user.update(a=1, b=2)
+    user.set("tags").add("x")
+    client.put(key + "2", client.get(key).value)
+    del copy["a"]
+    copy.set("tags").add("y")
+    assert copy == {"b": 2, "tags": {"x", "y"}} and user == {"a": 1, "b": 2, "tags": {"x"}}
+
+
+def test_another_type_is_refused_with_the_right_method(client, key):
+    client.shared_dict(key)["a"] = 1
+    with pytest.raises(WrongTypeError, match="open it with shared_dict"):
+        client.shared_set(key).read()
+    with pytest.raises(WrongTypeError, match="open it with shared_dict"):
+        client.shared_flag(key).clear()
+    client.shared_set(key).add("a")  # reads nothing, so it cannot be refused
+    client.shared_set(key).clear()
+    assert client.shared_dict(key) == {"a": 1}
+
+
+def test_plain_value_is_refused_and_stays_readable(client, key):
+    client.put(key, b"plain")
+    with pytest.raises(WrongTypeError, match="holds the plain value b'plain'"):
+        client.shared_dict(key)["a"] = 1
+    assert client.get(key).value == b"plain"
+    client.shared_dict(key).delete_key()
+    client.shared_dict(key)["a"] = 1
+    assert client.shared_dict(key) == {"a": 1}
+
+
+def test_plain_writes_of_a_shared_value_say_what_to_do(client, connect, key):
+    cart = client.shared_set(key)
+    cart.add("milk")
+    for _ in range(3):  # later calls would take the fast path
+        with pytest.raises(WrongTypeError, match="change it through shared_set"):
+            client.with_options(w=3).put(key, b"plain")
+        with pytest.raises(WrongTypeError, match=r"empty it with clear\(\)"):
+            client.delete(key)
+        client.get(key)
+    for call in (
+        lambda: client.put_many({key: b"plain", key + "2": b"plain"}),
+        lambda: client.delete_many([key.encode(), key + "2"]),
+    ):
+        with pytest.raises(BatchError, match="holds a shared set") as caught:
+            call()
+        assert list(caught.value.results) == [key + "2"]
+    with pytest.raises(WrongTypeError, match="change it through shared_set"):
+        connect().update(key, lambda value: b"plain")
+    assert cart == {"milk"}
+
+
+def test_key_is_plain_again_after_delete_key(client, connect, key):
+    client.shared_set(key).add("milk")
+    connect().shared_set(key).delete_key()
+    client.put(key, b"plain")
+    assert client.get(key).value == b"plain"
+
+
+def test_client_remembers_a_bounded_number_of_opened_keys(monkeypatch):
+    monkeypatch.setattr(guard, "MAX_KEYS", 2)
+    opened = guard.OpenedKeys()
+    for key in (b"a", b"b", b"a", b"c"):
+        opened.add(key)
+    assert list(opened) == [b"a", b"c"]
