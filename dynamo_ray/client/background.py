@@ -178,6 +178,9 @@ class BackgroundLoop:
         """Return the running tasks of the client `user`. Must be called in the event loop."""
         return [one.task for one in tuple(self._calls) if one.user is user and one.task is not None]
 
+    def detach(self, task: asyncio.Task[Any] | None) -> None:
+        self._calls.difference_update([one for one in tuple(self._calls) if one.task is task])
+
     def leave(self, user: User) -> None:
         self.users.discard(user)
         if self.users or self.is_ending:
@@ -234,6 +237,16 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
         if here.is_ending:
             raise closed_error("cannot open a client because the program is exiting")
         time.sleep(0)  # let the stopping loop remove itself from `shared`
+
+
+def detach_call() -> None:
+    """Stop counting the running task as a call in flight, because it may wait for a long time.
+
+    It then neither keeps other threads off the fast path, nor delays the closing of its client.
+    """
+    for background in tuple(_state.loops):
+        if background.in_own_thread:
+            background.detach(asyncio.current_task())
 
 
 def is_exiting() -> bool:

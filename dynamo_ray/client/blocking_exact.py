@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
+from dynamo_ray.client.background import detach_call
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
-from dynamo_ray.client.exact import AsyncExactKeys
+from dynamo_ray.client.exact import AsyncExactKeys, wait_limit_of
 from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import Key, items_of, read_keys
@@ -15,6 +16,8 @@ from dynamo_ray.client.update_queue import SyncUpdateLock
 
 if TYPE_CHECKING:
     from dynamo_ray.client.blocking import Client
+
+CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
 class ExactKeys(BlockingMethods):
@@ -40,6 +43,15 @@ class ExactKeys(BlockingMethods):
         direct = self._client._direct()
         found = None if direct is None else direct.get_exact(key, options, self._client._options)
         return self._call("get", key, **options) if found is None else found
+
+    @documented_like(AsyncExactKeys.wait)
+    def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound:
+        async def detached(exact: AsyncExactKeys) -> ExactFound:
+            detach_call()
+            return await exact.wait(key, after=after, timeout_s=timeout_s)
+
+        found: ExactFound = self._run(detached, min(wait_limit_of(timeout_s), CONNECT_S))
+        return found
 
     @wraps_async(AsyncExactKeys.put)
     def put(self, key: Key, value: Any, **options: Any) -> Any:

@@ -6,6 +6,7 @@ Each write has a unique id, so it is applied at most once even if it is resent.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Unpack, overload
 
@@ -99,6 +100,22 @@ class AsyncExactKeys:
         future = None if sender is None else sender.submit(row, options, True)
         with in_flight:
             return found_of(await (future or shared.exact_gets.one(row, options, in_flight)))
+
+    async def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound:
+        """Wait until the key has changed since it had the version `after`, and return its state.
+
+        That is the case once the key has a higher version, or has been deleted or has expired. With
+        `after=0`, wait until the key has a value. The result is the latest state, as from `get`, so
+        states in between may be skipped.
+
+        Without `timeout_s`, the wait has no limit and outlasts failures of the cluster. Otherwise
+        raises OperationTimeoutError if the key has not changed in time, or UnavailableError or
+        OverloadedError if it could not be read. Raises ClosedError if the client is closed.
+        """
+        encoded, version = key_bytes(key), version_of("after", after)
+        limit_s = wait_limit_of(timeout_s)
+        shared, in_flight, _ = self._prepare(None)
+        return await shared.waits.wait(encoded, version, limit_s, in_flight)
 
     async def put(
         self,
@@ -497,12 +514,24 @@ def condition_of(if_absent: Any, if_version: Any) -> int | None:
     is_absent = bool_of("if_absent", if_absent)
     if if_version is ANY:
         return 0 if is_absent else None
-    version = int_of("if_version must be an integer", if_version)
+    version = version_of("if_version", if_version)
     if is_absent and version:
         raise BadRequestError("if_absent and if_version are mutually exclusive; pass only one")
-    if not 0 <= version < INT64_LIMIT:
-        raise BadRequestError(f"if_version must be between 0 and 2^63 - 1, not {version}")
     return version
+
+
+def version_of(name: str, given: Any) -> int:
+    version = int_of(f"{name} must be an integer", given)
+    if not 0 <= version < INT64_LIMIT:
+        raise BadRequestError(f"{name} must be between 0 and 2^63 - 1, not {version}")
+    return version
+
+
+def wait_limit_of(timeout_s: float | None) -> float:
+    limit_s = math.inf if timeout_s is None else seconds_of("timeout_s", timeout_s)
+    if not limit_s > 0:
+        raise BadRequestError(f"timeout_s must be above 0, or None for no limit, not {timeout_s}")
+    return limit_s
 
 
 def conditions_of(

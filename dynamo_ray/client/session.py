@@ -74,6 +74,7 @@ class Session:
         opens = self._peer_of if self._is_remote else opens
         self._channels = Channels(channels or {}, opens, runtime.rng().randrange(1 << 16))
         self._seed_peers: list[Peer] = []
+        self._second_peer: Peer | None = None
         self._pending = 0
         self._idle = asyncio.Event()
         self._lost = asyncio.Event()
@@ -163,7 +164,20 @@ class Session:
             self._finding.cancel()
         for peer in self._seed_peers:
             peer.close()
+        if self._second_peer is not None:
+            self._second_peer.close()
         self._channels.close()
+
+    async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
+        """Open a second connection to a coordinator, or return None if that fails.
+
+        The caller must close it before it opens another one.
+        """
+        self._second_peer = peer = self._peer(coordinator.address)
+        if await peer.wait_connected(timeout_s):
+            return peer
+        peer.close()
+        return None
 
     async def drain(self, timeout_s: float) -> None:
         if self._pending:

@@ -18,6 +18,7 @@ from dynamo_ray.client.single_requests import SingleRequests
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.client.update_queue import UpdateLock, UpdateQueue
+from dynamo_ray.client.waits import SessionWaits
 
 
 class SharedSession:
@@ -32,6 +33,7 @@ class SharedSession:
         self.turns = UpdateQueue(self.loop)
         self.exact_writes = ExactWrites(self.traffic)
         self.exact_locks = UpdateQueue(self.loop)
+        self.waits = SessionWaits(session, self.exact_gets)
         self._users = 1
 
     async def turn(
@@ -52,7 +54,9 @@ class SharedSession:
 
     async def leave(self, wait_s: float) -> None:
         self._users -= 1
+        self.waits.end_closed()
         if not self._users:
+            self.waits.close()
             if _sessions.get(_key(self)) is self:
                 del _sessions[_key(self)]
             await self.session.drain(wait_s)

@@ -58,6 +58,7 @@ class TracedSession(SharedSession):
         self.puts, self.gets = _Puts(traffic), _Gets(traffic)
         self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks
+        self.waits = shared.waits
         self.single_requests = _NO_FAST_PATH
 
     async def leave(self, wait_s: float) -> None:

@@ -45,6 +45,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.ranges import ClientRange
+from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
@@ -56,6 +57,7 @@ from dynamo_ray.server.member import Member, reply_to, wall_ms
 from dynamo_ray.server.range_requests import RangeRequests
 from dynamo_ray.server.redis_port import RedisPort
 from dynamo_ray.server.tracing import ask_traced
+from dynamo_ray.server.watches import WatchRunner
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
@@ -80,11 +82,12 @@ class CoordinatorServer(Member):
         self.exact = EffectRunner(self, self.exact_requests)
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
+        self.watches = WatchRunner(self)
         self.requests = 0
         self.answers = ClientMetrics()
         self.leaving = False
         self.redis: RedisPort | None = None
-        self.nodes_support_redis = False
+        self.nodes_support_redis = self._nodes_watch = False
         self._fast_path = fast_path_for(self)
         self._check_level()
 
@@ -130,7 +133,18 @@ class CoordinatorServer(Member):
         except (BadMessageError, TypeError, ValueError) as error:
             answer(Refused(Code.BAD_REQUEST, str(error)))
             return
-        self.ask(message, expires, answer, client)
+        if isinstance(message, ClientPoll):
+            self._poll(message, answer, client)
+        else:
+            self.ask(message, expires, answer, client)
+
+    def _poll(self, poll: ClientPoll, answer: Callable[[Any], None], client: Hashable) -> None:
+        if self.leaving or self._closing:
+            answer(SHUTTING_DOWN)
+        elif not self._nodes_watch:
+            answer(NEEDS_UPGRADE)
+        else:  # a call through Ray is not held, because it occupies one of the actor's threads
+            self.watches.ask(poll, answer, may_hold=client is not None)
 
     def ask(
         self,
@@ -192,6 +206,7 @@ class CoordinatorServer(Member):
         self._reset_fast_path()
         self.ordinary.on_suspicion(new)
         self.exact.on_suspicion(new)
+        self.watches.on_suspicion()
 
     def on_view(self, ring_changed: bool) -> None:
         """Apply a changed view. Stop accepting requests if it says this coordinator has left."""
@@ -208,6 +223,7 @@ class CoordinatorServer(Member):
         if leave_record.member == self.me:
             self.leaving = True
             self.serve_redis(None)
+            self.watches.stop()
         else:
             # The notice is from an earlier process of this name, so publish a newer record.
             self.record = refutation(
@@ -229,6 +245,7 @@ class CoordinatorServer(Member):
             self._fast_path.on_tick(now)
         self.ordinary.on_tick(now)
         self.exact.on_tick(now)
+        self.watches.on_tick(now)
         self._features.on_tick()
         if self.redis is not None:
             self.redis.server.on_tick(now)
@@ -254,6 +271,7 @@ class CoordinatorServer(Member):
         self._reset_fast_path()
         self.ordinary.close()
         self.exact.close()
+        self.watches.stop()
         await super().close()
         # Expire all requests: the first tick answers the callers, the second ends follow-up work.
         for _ in range(2):
@@ -277,12 +295,14 @@ class CoordinatorServer(Member):
             **super().metrics(),
             **self.answers.metrics(self._fast_path),
             **(self.redis.server.metrics() if self.redis else {}),
+            "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
 
     def _check_level(self) -> None:
         self.nodes_support_redis = self._features.nodes_support(Level.REDIS)
+        self._nodes_watch = self._features.nodes_support(Level.MORE_EXACT)
         has_level = self._features.nodes_support(Level.QUORUM_READS)
         if has_level != self.exact_requests.has_quorum_reads:
             self._reset_fast_path()

@@ -23,20 +23,21 @@ def ask(
     timeout_s: float,
     on_end: Callable[[Any], None],
     straggler_s: float = 0.0,
-) -> None:
+) -> int:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
     The request expires after `timeout_s`, and the peer then ignores it. This member waits another
     `straggler_s` seconds before it reports a Failure, in case a reply is still in transit.
+    Returns the call's id, or 0 if the request was not sent.
     """
     if peer is None or peer.connection is None:
         if peer is not None:
             peer.start()
         on_end(Failure.UNSENT)
-        return
+        return 0
     connection = peer.connection
     fields = (connection.remote_expiry(int(timeout_s * 1000)), epoch, *to_fields(message))
-    connection.call(message.KIND, fields, reading(on_end), on_end, timeout_s + straggler_s)
+    return connection.call(message.KIND, fields, reading(on_end), on_end, timeout_s + straggler_s)
 
 
 def reading(on_end: Callable[[Any], None]) -> Callable[[int, list[Any]], None]:

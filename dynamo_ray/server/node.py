@@ -52,6 +52,7 @@ from dynamo_ray.core.messages.upkeep import (
     Scan,
     Seal,
 )
+from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.node import Fsync, Node, Out, SendReply
 from dynamo_ray.core.repair.handover import Publish
@@ -88,7 +89,8 @@ STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 _READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
 _EXACT = (Operate.KIND, FetchExact.KIND, Vote.KIND, Inherit.KIND, Entrust.KIND, Forget.KIND)
-_NODE_KINDS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, *_UPKEEP, *_EXACT, *_READ_ONLY)
+_FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
+_NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -168,6 +170,9 @@ class NodeServer(Member):
             reply_to(connection, call, Refused.KIND, to_fields(message))
             return
         to, now_ms = self.request_metrics.asked(connection, call, message), monotonic_ms()
+        if isinstance(message, Poll):
+            self.perform(self.node.on_poll(to, message, now_ms))
+            return
         self.perform(self.node.on_request(to, message, fields[0], now_ms, wall_ms(), fields[1]))
 
     def on_open(self, connection: Connection) -> None:

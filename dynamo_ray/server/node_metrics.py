@@ -9,6 +9,7 @@ from dynamo_ray import runtime
 from dynamo_ray.core.messages.exact import FetchExact, Operate, Vote
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
+from dynamo_ray.core.messages.watches import Notices
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
 
@@ -47,7 +48,7 @@ class NodeMetrics:
             self._refused[answer.refused.code] += len(answer.calls)
         elif isinstance(answer, Frames):
             self.on_sent(answer.frames, took_s)
-        else:
+        elif not isinstance(answer, Notices):  # a long poll is slow on purpose
             self._latencies[kind].observe(took_s)
 
     def on_sent(self, frames: bytes, took_s: float) -> None:

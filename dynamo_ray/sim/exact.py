@@ -210,7 +210,7 @@ class ExactWorkload:
                 keys = rng.sample(self.keys, rng.randint(2, len(self.keys)))
             kind = Kind.GET
             if rng.random() >= 0.3:
-                kind = rng.choice((Kind.PUT, Kind.PUT, Kind.PUT, Kind.ADD, Kind.DELETE))
+                kind = rng.choice(self._write_kinds())
             operations = [self._operation(worker, key, kind) for key in keys]
             for one in operations:
                 one.ttl_ms = operations[0].ttl_ms
@@ -218,6 +218,9 @@ class ExactWorkload:
             for one in operations:
                 if one.version is not None:
                     self._known[worker.name, one.key] = one.version
+
+    def _write_kinds(self) -> tuple[Kind, ...]:
+        return Kind.PUT, Kind.PUT, Kind.PUT, Kind.ADD, Kind.DELETE
 
     def _operation(self, worker: ExactWorker, key: bytes, kind: Kind) -> ExactCall:
         rng, one = worker.rng, ExactCall(worker.name, key, kind)

@@ -51,7 +51,7 @@ class NoResult(Enum):
     """The client received an error which guarantees that the operation was not applied."""
 
 
-SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD, Kind.EXPIRE}
+SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD, Kind.EXPIRE, Kind.RENEW}
 CHANGING = (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 
@@ -180,6 +180,8 @@ def _after(state: _State, operation: Operation) -> _State | None:
         return _after_read(state, operation)
     if operation.end is End.REFUSED:
         seen = _after_read(state, operation)
+        if seen is not None and seen.value is None and operation.kind is Kind.RENEW:
+            return seen
         if seen is None or operation.condition is None:
             return None
         return _without_version(seen, operation.condition)
@@ -211,6 +213,8 @@ def _after_write(state: _State, operation: Operation) -> _State | None:
         return _changed(state, operation.value, version, ends)
     if operation.kind is Kind.EXPIRE:
         return _changed(state, state.value, version, ends)
+    if operation.kind is Kind.RENEW:
+        return None if state.value is None else _changed(state, state.value, version, ends)
     if operation.kind is Kind.DELETE:
         if state.value is not None:
             return _changed(state, None, version)
@@ -432,6 +436,8 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
 
 def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
     if _is_write(operation):
+        if operation.kind is Kind.RENEW and operation.condition is None:
+            return True
         is_by_version = bool(operation.condition) and operation.expected is None
         return is_by_version and operation.condition not in known
     return operation.shown is None and operation.version != 0 and operation.version not in known

@@ -18,9 +18,11 @@ from dynamo_ray.core.messages.exact import (
     Inherit,
     Operate,
     Vote,
+    level_of,
 )
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range
+from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.server import node as nodes
 from dynamo_ray.server import node_storage
 from dynamo_ray.server.member import Member, reply_to
@@ -37,6 +39,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     ),
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
     FetchExact.KIND: Level.QUORUM_READS,
+    **dict.fromkeys([ClientPoll.KIND, Poll.KIND], Level.MORE_EXACT),
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
@@ -54,6 +57,10 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
     """
     if level < MIN_LEVELS.get(kind, Level.FIRST):
         return Refused(Code.BAD_REQUEST, unknown_kind(kind))
+    if level < Level.MORE_EXACT and kind in (ClientExact.KIND, Operate.KIND):
+        message = message_of(kind, fields)
+        if message is not None and level_of(message.kinds):
+            return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
         message = message_of(kind, fields)
         if message is not None and getattr(message, "options", message).again:
@@ -90,8 +97,8 @@ def restrictions(get_level: Callable[[], int]) -> Patches:
             reply_to(connection, call, Refused.KIND, to_fields(refused))
 
     def published(record: MemberRecord) -> MemberRecord:
-        is_shown = get_level() >= Level.PUBLISHED
-        return record if is_shown else replace(record, revision=record.revision % REVISIONS)
+        shown = get_level() if get_level() >= Level.PUBLISHED else 0
+        return replace(record, revision=shown * REVISIONS + record.revision % REVISIONS)
 
     def restricted_status(self: NodeServer) -> dict[str, Any]:
         since = {"lane": Level.DELTAS, "exact": Level.EXACT}

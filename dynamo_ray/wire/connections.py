@@ -106,6 +106,7 @@ class Connection(asyncio.Protocol):
         self._parity = 0 if self._accepting else 1
         self._calls = PendingCalls(last=-self._parity)
         self._waiting = self._calls.waiting
+        self._long_polls: set[int] = set()
         self._pings: dict[int, tuple[float, Callable[[float], None]]] = {}
         self._handler = handler
         self._options = options
@@ -165,7 +166,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_idle(self) -> bool:
-        return not (self._pings or self._waiting or self._out or self._paused)
+        """Whether nothing is queued, and no reply is due except those to long polls."""
+        if self._pings or self._out or self._paused:
+            return False
+        return not self._waiting or self._waiting.keys() <= self._long_polls
 
     @property
     def allows_threads(self) -> bool:
@@ -205,6 +209,10 @@ class Connection(asyncio.Protocol):
             self._set_timer(timeout_s)
         self._queue(frame)
         return call
+
+    def mark_long_poll(self, call: int) -> None:
+        """Note that the other side may hold this call, so that it does not count as activity."""
+        self._long_polls = {call, *filter(self._waiting.__contains__, self._long_polls)}
 
     def send(self, kind: int, fields: Sequence[Any]) -> Failure | None:
         """Send a one-way message. Return None if it was queued, or else the reason why not."""

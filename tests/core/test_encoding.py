@@ -65,6 +65,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
+from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
 
 ID = b"i" * 16
@@ -81,6 +82,9 @@ EXACT = ClientExact(
     True,
 )
 MESSAGES: list[Any] = [
+    ClientPoll(ID, 1, True, [b"k"], [3], [], []),
+    Poll(ID, 2, False, [], [], [b"k"], [0]),
+    Notices([b"k"], [3], 200, False),
     Mint([b"k"], [1], [None], [b"c"], [ID], [0], b"owner"),
     Merge([b"k"], [1], [b"s"], b"owner", True),
     Fetch([b"k"], [1]),

@@ -199,6 +199,7 @@ class Loopback:
             vars(self.coordinators[name].ordinary)["perform"] = _do_nothing
             vars(self.coordinators[name])["on_tick"] = _do_nothing
             vars(self.coordinators[name].exact)["perform"] = _do_nothing
+            vars(self.coordinators[name].watches)["perform"] = _do_nothing
             vars(self.coordinators[name].detector)["on_tick"] = _suspect_no_node
 
     def wake(self, name: str) -> None:
@@ -214,6 +215,7 @@ class Loopback:
             vars(self.coordinators[name].ordinary).pop("perform", None)
             vars(self.coordinators[name]).pop("on_tick", None)
             vars(self.coordinators[name].exact).pop("perform", None)
+            vars(self.coordinators[name].watches).pop("perform", None)
             vars(self.coordinators[name].detector).pop("on_tick", None)
 
     def _transports(self, name: str) -> list[Any]:
@@ -299,6 +301,7 @@ async def _cut(server: Any) -> None:
     # A dead process does not notice that its connections close.
     if isinstance(server, CoordinatorServer):
         vars(server.ordinary)["perform"] = vars(server.exact)["perform"] = _do_nothing
+        vars(server.watches)["perform"] = _do_nothing
         server.serve_redis(None)
     else:
         server.perform = _do_nothing

@@ -110,6 +110,11 @@ def has_value(content: bytes) -> bool:
     return bool(content) and content[0] > 0
 
 
+def shown_version(content: bytes) -> int:
+    """Return the version number of an encoded content, or 0 if it has no value."""
+    return int(HEAD.unpack_from(content)[1]) if has_value(content) else 0
+
+
 def history_of(content: bytes) -> tuple[bytes, int]:
     """Return the greatest operation id that an encoded content has seen, and its version."""
     if not content:

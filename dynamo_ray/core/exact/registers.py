@@ -39,6 +39,10 @@ class Registers:
         """A callback that gets the partitions and keys of each change."""
         self.changed: dict[KeyRef, None] = {}
         """The registers that the sweeper must look at again, as an ordered set."""
+        self.awaited: dict[int, dict[bytes, int]] = {}
+        """By partition, the keys for whose next change a client waits, and their versions."""
+        self.touched: dict[KeyRef, None] = {}
+        """The awaited keys whose registers have changed, as an ordered set."""
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
         self._is_torn = False
@@ -58,6 +62,8 @@ class Registers:
             self.pending[ref], self.changed[ref] = self._position, None
             if partition in self._watched:
                 self._watched[partition][key] = None
+            if partition in self.awaited and key in self.awaited[partition]:
+                self.touched[ref] = None
             if register is None:
                 stored.pop(key, None)
             else:

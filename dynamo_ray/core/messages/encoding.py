@@ -68,6 +68,13 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
+from dynamo_ray.core.messages.watches import (
+    MAX_WATCHES,
+    SUBSCRIBER_BYTES,
+    ClientPoll,
+    Notices,
+    Poll,
+)
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
@@ -119,9 +126,14 @@ _CLASSES: tuple[Any, ...] = (
     Ranged,
     ClientRange,
     RangeDone,
+    ClientPoll,
+    Poll,
+    Notices,
 )
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
-CLIENT_KINDS = frozenset({ClientPut.KIND, ClientGet.KIND, ClientExact.KIND, ClientRange.KIND})
+CLIENT_KINDS = frozenset(
+    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll)
+)
 _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
@@ -268,7 +280,10 @@ def _with_failures(message: Any) -> Any:
         ) from error
 
 
-def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) -> None:
+def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange | ClientPoll) -> None:
+    if isinstance(message, ClientPoll):
+        _check_poll(message)
+        return
     if isinstance(message, ClientRange):
         _check_range(message)
         return
@@ -384,6 +399,22 @@ def _check_exact(message: ClientExact) -> None:
                 "the amount to add to an exact key is invalid; pass a decimal integer of up to"
                 f" {MAX_DIGITS} digits"
             )
+
+
+def _check_poll(poll: ClientPoll) -> None:
+    head = poll.subscriber, poll.number, poll.is_first
+    is_valid = tuple(map(type, head)) == (bytes, int, bool) and len(head[0]) == SUBSCRIBER_BYTES
+    for keys, versions in ((poll.keys, poll.versions), (poll.ended_keys, poll.ended_versions)):
+        is_valid = is_valid and _is_list_of(keys, _BYTES) and _is_list_of(versions, _INTS)
+        is_valid = is_valid and len(keys) == len(versions) <= MAX_WATCHES
+    if not is_valid:
+        raise BadMessageError(
+            "the request to watch exact keys is malformed; fix the client that sent it"
+        )
+
+
+def _is_list_of(column: Any, types: frozenset[Any]) -> bool:
+    return isinstance(column, list | tuple) and types.issuperset(map(type, column))
 
 
 def _check_range(message: ClientRange) -> None:

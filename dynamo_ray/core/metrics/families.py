@@ -49,6 +49,11 @@ _OF_COORDINATORS = (
         COUNTER,
         "Puts that were also sent to a second owner because the first one was slow",
     ),
+    Family(
+        "dynamo_watched_keys",
+        GAUGE,
+        "Exact keys for whose change clients wait, counted once per client process and key",
+    ),
     Family("dynamo_redis_connections", GAUGE, "Open connections of Redis clients"),
     Family("dynamo_redis_commands_total", COUNTER, "Redis commands, by name", ("command",)),
     Family(

@@ -15,6 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.exact.watches import OwnerWatches
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import (
@@ -55,6 +56,7 @@ from dynamo_ray.core.messages.upkeep import (
     Scan,
     Seal,
 )
+from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.unlogged import LogBacklog
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
@@ -135,6 +137,7 @@ class Node:
         limiter = RateLimiter(limits.repair_bytes, REPAIR_SHARE)
         self.sync = AntiEntropy(replica, self.rounds, limiter, limits.batch_bytes)
         self.exact: ExactOwner | None = None
+        self._watches: OwnerWatches | None = None
         self._exact_out: list[Any] = []  # effects from handlers that cannot return any
         self.handover = Handover(replica, settings)
         self.receiver = Receiver(replica, granted or {})
@@ -167,6 +170,7 @@ class Node:
 
     def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
+        self._watches = OwnerWatches(exact.acceptor)
         self.handover.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
 
@@ -221,6 +225,12 @@ class Node:
         if isinstance(message, Range):
             return self._perform(self._ranges.on_request(to, message, now_ms))
         return self._perform(self._serve(to, message, now_ms))
+
+    def on_poll(self, to: Any, poll: Poll, now_ms: int) -> list[Out]:
+        """Handle a coordinator's long poll for changes of exact keys."""
+        if self._watches is None:
+            return [SendReply(to, EXACT_NOT_READY)]
+        return self._perform(self._watches.on_poll(to, poll, now_ms))
 
     def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
         if self.exact is None:  # this also refuses slot moves that include votes
@@ -368,6 +378,8 @@ class Node:
             effects += self.receiver.on_tick(now_ms)
         if self.exact is not None:
             effects += self.exact.on_tick(now_ms, wall_ms, unreachable)
+        if self._watches is not None:
+            effects += self._watches.on_tick(now_ms)
         self.was_quiet, self._is_quiet = self._is_quiet, True
         return self._perform(effects)
 
@@ -382,7 +394,8 @@ class Node:
         self._now_ms = max(self._now_ms, now_ms)
         exact = self.exact.on_wake(self._now_ms) if self.exact is not None else []
         ranges = self._ranges.on_wake(self._now_ms)
-        return self._perform([*exact, *self.handover.on_wake(self._now_ms), *ranges])
+        watches = self._watches.on_wake(self._now_ms) if self._watches is not None else []
+        return self._perform([*exact, *self.handover.on_wake(self._now_ms), *ranges, *watches])
 
     def on_votes_synced(self, position: int) -> list[Out]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
@@ -432,6 +445,8 @@ class Node:
         out: list[Out] = []
         if self._exact_out:
             effects, self._exact_out = [*self._exact_out, *effects], []
+        if self._watches is not None and self._watches.has_changes:
+            effects = [*effects, *self._watches.on_changed()]
         for effect in effects:
             if isinstance(effect, Reply):
                 if self._is_due(effect):

@@ -1,0 +1,184 @@
+"""Decides when a client reads and watches the exact keys for which its callers wait.
+
+    new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
+                       ▲              │ no
+                       └── notice ◄── watch the version that was read
+
+Only a read that began after a waiter's call can end its wait, so waits are linearizable. All
+waiters on a key share its reads and its watch. If reads fail, or notices keep coming although the
+key has not changed, the reads slow down. That also serves clusters that cannot watch keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from math import inf
+from typing import Any, Generic, TypeVar
+
+from dynamo_ray.core.deadlines import Deadlines
+from dynamo_ray.core.messages.long_polls import Subscription, is_failure
+from dynamo_ray.core.messages.watches import ClientPoll, Watch
+
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.01, 1.0
+MAX_READS = 500  # in flight, so that a crowd of waiters leaves room for other operations
+SLOW_READS_PER_S = 5000  # the pauses grow beyond MAX_PAUSE_S to stay below this rate
+
+W = TypeVar("W", bound=Hashable)
+
+
+def is_newer(version: int, after: int) -> bool:
+    """True if a key that shows `version` has changed since `after`. An absent key shows 0."""
+    return version > after or (after > 0 and version == 0)
+
+
+class _Key(Generic[W]):
+    __slots__ = ("error", "is_reading", "new", "pause_s", "read_at", "seen", "waiting")
+
+    def __init__(self) -> None:
+        self.new: dict[W, int] = {}  # the waiters that came after the last read began, with `after`
+        self.waiting: dict[int, dict[W, None]] = {}  # the others, by `after`
+        self.seen: int | None = None  # the version that was read last
+        self.error: Any = None  # of the last read
+        self.is_reading = False
+        self.read_at = self.pause_s = 0.0
+
+
+class Waits(Generic[W]):
+    def __init__(self, subscriber: bytes) -> None:
+        self._keys: dict[bytes, _Key[W]] = {}
+        self._due = Deadlines[bytes]()  # when to read each key that needs it
+        self._reads = 0
+        self._subscription = Subscription(subscriber, ClientPoll)
+        self._retry_at = self._retry_s = 0.0  # after a poll has failed
+        self._repeat_at = 0.0  # of a poll that changes no watch
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._keys
+
+    @property
+    def reads_at(self) -> float:
+        """The time from which `take_reads` should be called."""
+        return self._due.earliest if self._reads < MAX_READS else inf
+
+    def add(self, key: bytes, after: int, waiter: W, now: float) -> None:
+        one = self._keys.get(key)
+        if one is None:
+            one = self._keys[key] = _Key()
+        if not one.new and not one.is_reading:
+            self._due.set(key, now)
+        one.new[waiter] = after
+
+    def remove(self, key: bytes, after: int, waiter: W) -> None:
+        """Forget a waiter, unless its wait has ended already."""
+        one = self._keys.get(key)
+        if one is None:
+            return
+        one.new.pop(waiter, None)
+        if after in one.waiting:
+            one.waiting[after].pop(waiter, None)
+            if not one.waiting[after]:
+                del one.waiting[after]
+        self._drop_if_unused(key, one)
+
+    def last_read(self, key: bytes) -> tuple[int | None, Any]:
+        """Return the version that was read last, or None, and the error of the last read."""
+        return self._keys[key].seen, self._keys[key].error
+
+    # ---- reads
+
+    def take_reads(self, now: float) -> list[bytes]:
+        """Return the keys to read now. Pass each outcome to `on_read` or `on_read_failed`."""
+        keys = self._due.pop_due(now, MAX_READS - self._reads)
+        self._reads += len(keys)
+        for key in keys:
+            one = self._keys[key]
+            for waiter, after in one.new.items():
+                one.waiting.setdefault(after, {})[waiter] = None
+            one.new, one.is_reading = {}, True
+        return keys
+
+    def on_read(self, key: bytes, version: int, now: float) -> list[W]:
+        """Return the waiters that get the state which was read."""
+        one = self._end_read(key, None, now)
+        ended = _pop_all(one, [after for after in one.waiting if is_newer(version, after)])
+        if version != one.seen:
+            self._unwatch(key, one)
+            one.seen, one.pause_s = version, 0.0
+        if one.waiting:
+            self._subscription.add((key, version))
+        self._drop_if_unused(key, one)
+        return ended
+
+    def on_read_failed(self, key: bytes, error: Any, may_retry: bool, now: float) -> list[W]:
+        """Return the waiters that get the error."""
+        one = self._end_read(key, error, now)
+        ended = [] if may_retry else _pop_all(one, list(one.waiting))
+        one.pause_s = max(one.pause_s, FIRST_PAUSE_S)
+        self._read_after_pause(key, one)
+        self._drop_if_unused(key, one)
+        return ended
+
+    def _end_read(self, key: bytes, error: Any, now: float) -> _Key[W]:
+        one = self._keys[key]
+        self._reads -= 1
+        one.is_reading, one.error, one.read_at = False, error, now
+        if one.new:
+            self._due.set(key, now)
+        return one
+
+    def _read_after_pause(self, key: bytes, one: _Key[W]) -> None:
+        if not one.is_reading and not one.new:
+            self._due.set(key, one.read_at + one.pause_s)
+        longest_s = max(MAX_PAUSE_S, len(self._due) / SLOW_READS_PER_S)
+        one.pause_s = min(longest_s, max(FIRST_PAUSE_S, 2 * one.pause_s))
+
+    def _unwatch(self, key: bytes, one: _Key[W]) -> None:
+        if one.seen is not None:
+            self._subscription.remove((key, one.seen))
+
+    def _drop_if_unused(self, key: bytes, one: _Key[W]) -> None:
+        if not (one.new or one.waiting or one.is_reading):
+            self._unwatch(key, one)
+            self._due.discard(key)
+            del self._keys[key]
+
+    # ---- polls
+
+    @property
+    def polls_at(self) -> float:
+        """The time from which `take_poll` should be called."""
+        if not self._subscription.wants_poll:
+            return inf
+        return max(self._retry_at, 0.0 if self._subscription.has_updates else self._repeat_at)
+
+    def take_poll(self) -> ClientPoll:
+        return self._subscription.next_poll()
+
+    def on_polled(self, poll: ClientPoll, outcome: Any, now: float) -> bool:
+        """Handle the outcome of a poll. Return False if another coordinator should be tried."""
+        if not self._subscription.is_open(poll.number):
+            return True
+        if is_failure(outcome):
+            self.on_unsubscribed(now)
+            return False
+        self._retry_s, self._repeat_at = 0.0, now + outcome.pause_ms / 1000
+        self._on_notices(self._subscription.on_notices(poll.number, outcome), now)
+        return True
+
+    def on_unsubscribed(self, now: float) -> None:
+        """Read all watched keys again, because no coordinator watches them."""
+        self._retry_s = min(MAX_PAUSE_S, max(FIRST_PAUSE_S, 2 * self._retry_s))
+        self._retry_at = now + self._retry_s
+        self._on_notices(self._subscription.reset(), now)
+
+    def _on_notices(self, watches: Iterable[Watch], now: float) -> None:
+        for key, _ in watches:
+            one = self._keys[key]
+            if now > one.read_at + one.pause_s + 2 * MAX_PAUSE_S:  # the watch has worked
+                one.pause_s = 0.0
+            self._read_after_pause(key, one)
+
+
+def _pop_all(one: _Key[W], afters: list[int]) -> list[W]:
+    return [waiter for after in afters for waiter in one.waiting.pop(after)]

@@ -1,0 +1,102 @@
+"""A coordinator's watches of exact keys, which it keeps at the keys' owners on behalf of clients.
+
+A client's watch lasts while a majority of the owners still has it. Every committed change reaches a
+majority too, so at least one of those owners reports it. A single owner that is down, stale or
+ahead does not end the watch.
+
+An owner that is suspected, or whose poll fails, counts as having ended all its watches. A node ends
+the watches of a partition that it gives away, so a changed ring needs no attention here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.membership.ring import Ring, partition_of
+from dynamo_ray.core.messages.long_polls import Subscribers, Subscription, is_failure
+from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.watches import ClientPoll, Poll, Watch
+
+
+class PollNode(NamedTuple):
+    """Effect: send a poll to a node, and pass the outcome to `CoordinatorWatches.on_polled`."""
+
+    node: bytes
+    poll: Poll
+
+
+Out = Reply | PollNode
+
+
+class CoordinatorWatches:
+    def __init__(self, subscriber: bytes, ring: Ring) -> None:
+        self.ring = ring
+        self._subscriber = subscriber
+        self._quorum = ring.copies // 2 + 1
+        self._clients = Subscribers(self._begin, self._end)
+        self._nodes: dict[bytes, Subscription[Poll]] = {}
+        self._owners: dict[Watch, list[bytes]] = {}  # those that still have the watch
+        self._suspected: frozenset[bytes] = frozenset()
+
+    @property
+    def count(self) -> int:
+        return self._clients.count
+
+    def on_poll(self, to: Any, poll: ClientPoll, now: float, may_hold: bool) -> list[Out]:
+        self._clients.on_poll(to, poll, now, may_hold)
+        return self._effects(now)
+
+    def on_polled(self, node: bytes, poll: Poll, outcome: Any, now: float) -> list[Out]:
+        subscription = self._nodes[node]
+        if not subscription.is_open(poll.number):
+            return []
+        if is_failure(outcome):
+            self._on_ended(node, subscription.reset())
+        else:
+            self._on_ended(node, subscription.on_notices(poll.number, outcome))
+        return self._effects(now)
+
+    def on_suspected(self, suspected: frozenset[bytes], now: float) -> list[Out]:
+        self._suspected = suspected
+        for node in sorted(suspected.intersection(self._nodes)):
+            self._on_ended(node, self._nodes[node].reset())
+        return self._effects(now)
+
+    def on_tick(self, now: float) -> list[Out]:
+        self._clients.on_tick(now)
+        return self._effects(now)
+
+    def on_stop(self, now: float) -> list[Out]:
+        """Send all clients to other coordinators."""
+        self._clients.drop_all()
+        return [*self._clients.take_replies(now)]
+
+    def _begin(self, watch: Watch) -> None:
+        owners = self.ring.owners(partition_of(watch[0], self.ring.partitions))
+        self._owners[watch] = healthy = [one for one in owners if one not in self._suspected]
+        for node in healthy:
+            if node not in self._nodes:
+                self._nodes[node] = Subscription(self._subscriber, Poll)
+            self._nodes[node].add(watch)
+        self._check(watch)
+
+    def _end(self, watch: Watch) -> None:
+        for node in self._owners.pop(watch):
+            self._nodes[node].remove(watch)
+
+    def _on_ended(self, node: bytes, watches: Iterable[Watch]) -> None:
+        for watch in watches:
+            self._owners[watch].remove(node)
+            self._check(watch)
+
+    def _check(self, watch: Watch) -> None:
+        if len(self._owners[watch]) < self._quorum:
+            self._clients.notify(watch)
+
+    def _effects(self, now: float) -> list[Out]:
+        out: list[Out] = [*self._clients.take_replies(now)]
+        for node, subscription in self._nodes.items():
+            while subscription.wants_poll:
+                out.append(PollNode(node, subscription.next_poll()))
+        return out
