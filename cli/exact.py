@@ -1,4 +1,4 @@
-"""Command-line support for exact keys: the `add` command, and helpers for the `--exact` option."""
+"""Command-line support for exact keys: `add`, `renew`, `wait`, and helpers for `--exact`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,20 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from . import render
-from .exits import UsageError
-from .options import EXACT, JSON, TIMEOUT, TTL, TTL_MAX_S, Key, Target, argument, key_bytes
+from .exits import CommandError, Exit, UsageError
+from .options import (
+    EXACT,
+    IF_VERSION,
+    JSON,
+    TIMEOUT,
+    TTL,
+    TTL_MAX_S,
+    Key,
+    Target,
+    argument,
+    key_bytes,
+    option,
+)
 from .reach import connected
 
 if TYPE_CHECKING:
@@ -94,6 +106,71 @@ async def add(
         render.show_json({**render.named("key", key_bytes(key)), "sum": total})
     else:
         render.show(str(total))
+
+
+async def renew(
+    key: Key,
+    target: Target,
+    ttl: float = option(
+        "The value expires after this time.",
+        default=...,
+        metavar="SECONDS",
+        min=0.001,
+        max=TTL_MAX_S,
+    ),
+    if_version: int | None = IF_VERSION,
+    timeout: float = TIMEOUT,
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """Give the value of the exact key KEY a new lifetime, and print its new version.
+
+    If the key has no value, or another version than --if-version, the exit code is 10.
+    """
+    condition = {} if if_version is None else {"if_version": if_version}
+    async with connected(target) as (client, _):
+        with refusal_as_json(key, as_json):
+            written = await client.exact.renew(key_bytes(key), ttl, timeout_s=timeout, **condition)
+    if as_json:
+        fields = {"version": written.version, "done": True}
+        render.show_json({**render.named("key", key_bytes(key)), **fields})
+    else:
+        render.show(str(written.version))
+
+
+async def wait(
+    key: Key,
+    target: Target,
+    after: int = option(
+        "The version that you know. With 0, wait until the key has a value.",
+        default=0,
+        metavar="N",
+        min=0,
+        max=2**63 - 1,
+    ),
+    timeout: float | None = option(
+        "How long to wait. By default there is no limit.", metavar="SECONDS", min=0.001
+    ),
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """Wait until the exact key KEY changes, and print its new version.
+
+    The version is 0 if the key was deleted or has expired. If the key does not change within
+    --timeout, the exit code is 10.
+    """
+    from dynamo_ray.errors import OperationTimeoutError
+
+    async with connected(target) as (client, _):
+        try:
+            found = await client.exact.wait(key_bytes(key), after=after, timeout_s=timeout)
+        except OperationTimeoutError:
+            message = f"the exact key {render.quoted(key)} did not change within {timeout:g} s"
+            raise CommandError(Exit.NOT_MET, f"{message}; use a longer --timeout") from None
+    if as_json:
+        render.show_json(found_as_json(key_bytes(key), found))
+    else:
+        render.show(str(found.version))
 
 
 class ExactWriter:

@@ -107,10 +107,12 @@ class Lease:
         deadline, unknown = _now() + wait_s, 0
         while True:
             problem: Exception
+            held = 0  # the version of another process's lock
             try:
                 await self._hold(0, self._timeout_s)
                 return
             except ConditionFailedError as error:
+                held = error.version
                 problem = CommandError(
                     Exit.NOT_MET,
                     f"the lock {self.name} {_held_by(error)}; try again later, or use --wait "
@@ -122,9 +124,14 @@ class Lease:
                 problem = error
             unknown += isinstance(problem, OperationTimeoutError)
             is_unknown = isinstance(problem, OperationTimeoutError) and unknown < TRIES
-            if _now() >= deadline and not is_unknown:
+            left_s = deadline - _now()
+            if left_s <= 0 and not is_unknown:
                 raise problem
-            await asyncio.sleep(RETRY_S)
+            if held:
+                with suppress(DynamoError):  # the next attempt reports it
+                    await self._keys.wait(self._key, after=held, timeout_s=left_s)
+            else:
+                await asyncio.sleep(RETRY_S)
 
     async def keep_alive(self) -> str:
         """Keep renewing the lock. Return an error message once it is lost or about to expire."""

@@ -50,11 +50,20 @@ class Candidate:
         if lease.value not in (None, self.name):
             return False
         try:
-            written = self.exact.put("leader", self.name, if_version=lease.version, ttl_s=LEASE_S)
+            if lease.found:
+                written = self.exact.renew("leader", LEASE_S, if_version=lease.version)
+            else:
+                written = self.exact.put("leader", self.name, if_absent=True, ttl_s=LEASE_S)
         except dynamo_ray.ConditionFailedError:
             return False
         self.term, self.until = written.version, started + LEASE_S
         return True
+
+    def wait_for_vacancy(self) -> None:
+        """Block until the leader's lease has expired or been released."""
+        lease = self.exact.get("leader")
+        while lease.found:  # a renewal ends the wait too
+            lease = self.exact.wait("leader", after=lease.version)
 
     @property
     def leads(self) -> bool:
@@ -75,7 +84,7 @@ def main() -> None:
         print("ada's lease  ", "is still valid" if ada.leads else "has already expired")
         # Now ada is paused for longer than its lease, and does not notice it.
         while not bob.stand():
-            time.sleep(LEASE_S / 10)
+            bob.wait_for_vacancy()
         schedule.add("by bob", bob.term)
         try:
             schedule.add("by ada", ada.term)

@@ -113,16 +113,18 @@ class WaitingWorkload(ExactWorkload):
 
     def _check_idle(self) -> None:
         cluster = self._cluster
-        servers = [host.server for host in cluster.coordinators if host.is_serving]
-        before = sum(server.requests for server in [*servers, *cluster.embedded])
+        servers = [host.server for host in cluster.coordinators if host.server is not None]
+        servers += cluster.embedded
+        before = sum(server.requests for server in servers)
         cluster.world.run(IDLE_S)
-        count = sum(server.requests for server in [*servers, *cluster.embedded]) - before
+        count = sum(server.requests for server in servers) - before
         if count:
             self._problems.append(f"idle waits caused {count} requests in {IDLE_S:g} s")
 
     async def _wake(self, driver: ExactWorker) -> None:
         """Check that each kind of change ends the waits, beginning with those during the faults."""
         steps = (Kind.GET, None, 0), (Kind.PUT, b"1", 0), (Kind.DELETE, None, 0)
+        calls: list[ExactCall] = []
         for kind, value, ttl_ms in (*steps, (Kind.PUT, b"2", LEASE_MS)):
             calls = [ExactCall(driver.name, key, kind, value, None, ttl_ms) for key in self.keys]
             await driver.operate(calls)

@@ -1,0 +1,47 @@
+"""Simulated runs with waits and renewals of exact keys, and tests that their checks can fail."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.client.waits import Waits
+from dynamo_ray.core.coordination.watches import CoordinatorWatches
+from dynamo_ray.core.exact.watches import OwnerWatches
+from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.sim.linearizable import Finding, Operation, check_history
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.waits import run_waiting
+
+CALM = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_waits_and_renewals_are_right_under_faults(seed):
+    result = run_waiting(seed)
+    assert result.ok, result.wrong
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "broken", "found"),
+    [
+        (OwnerWatches, "has_changes", False, "has missed"),
+        (CoordinatorWatches, "_check", lambda self, one: self._clients.notify(one), "idle waits"),
+        (Waits, "_on_notices", lambda *_: None, "has missed"),
+    ],
+    ids=["owners are silent", "watches end at once", "notices are ignored"],
+)
+def test_broken_waits_are_found(monkeypatch, where, name, broken, found):
+    monkeypatch.setattr(where, name, broken)
+    assert any(found in text for text in run_waiting(1, CALM).wrong)
+
+
+def test_checker_knows_renewals():
+    def finding(*operations):
+        return check_history(operations).finding
+
+    put = Operation("a", Kind.PUT, 0, 1, b"v", ttl=10, end=End.DONE, version=1)
+    renewal = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=End.DONE, version=2)
+    gone = Operation("b", Kind.GET, 50, 51, end=End.DONE, version=0)
+    refused = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=End.REFUSED, version=0)
+    assert finding(put, renewal) is finding(put, gone) is finding(refused) is Finding.LINEARIZABLE
+    assert finding(put, renewal, gone) is finding(renewal) is finding(put, refused) is Finding.WRONG
