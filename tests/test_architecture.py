@@ -62,6 +62,7 @@ LAYERS |= {
     "server": {"native", "wire", "redis", "storage", "runtime"} | BASE,
     "actors": {"server", "wire", "storage", "profiles", "restarts"} | BASE,
     "client": {"native", "wire", "resolvers", "lazily", "runtime"} | BASE,
+    "langgraph": {"client", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "sim": {"virtual", "server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "admin": {"client", "wire", "storage", "runtime"} | BASE,
@@ -79,7 +80,9 @@ LAYERS |= {
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
     "pyarrow": {"storage", "codecs", "cli", "cluster", "actors"},
-    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client"},
+    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"},
+    "langgraph": {"langgraph"},
+    "langchain_core": {"langgraph"},
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},

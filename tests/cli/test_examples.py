@@ -14,6 +14,7 @@ PROMISED = {
     "03_conflicts.py": 'merged      : b\'{"book": 2, "chair": 1, "lamp": 1, "pen": 1}\'',
     "04_leader.py": "the schedule  ['by bob']",
     "05_once_only.py": "149,997, and it should be 149,997",
+    "06_agent.py": "each of the 8 steps is in the plan once, by 2 actors",
 }
 
 

@@ -1,0 +1,117 @@
+"""Pure functions that decide which run may write to a thread.
+
+A run *claims* the thread with its first commit, which succeeds only if the thread is as the run
+read it. That begins a new epoch, and the run may then commit until the next epoch begins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import NamedTuple
+
+from dynamo_ray.langgraph.records import Head
+
+# LangGraph's names for a caller's input, and for its special channels.
+NULL_TASK = "00000000-0000-0000-0000-000000000000"
+RESUME, INTERRUPT, ERROR = "__resume__", "__interrupt__", "__error__"
+
+
+class Refusal(Enum):
+    """Why a run may not write, as the end of a sentence that begins with the thread's name."""
+
+    CONTINUED = (
+        "was continued by another run, so this run is refused;"
+        " read the thread's state, and run again if that is still needed"
+    )
+    DELETED = "was deleted or has expired, so this run is refused; start the thread again"
+    PRUNED = (
+        "no longer has the checkpoint that this run continues, so the run is refused;"
+        " run again from the latest checkpoint"
+    )
+    ANSWERED = (
+        "already has another answer to its interrupt, so this answer is refused;"
+        " if the run that gave it has died, invoke the graph with None to finish its work"
+    )
+
+
+class Position(NamedTuple):
+    """The state of a thread as far as it matters to a run. A prune does not change it."""
+
+    value_area: str
+    epoch: int
+    entry_count: int
+    is_empty: bool
+
+
+class Write(NamedTuple):
+    """One pending write of a task, with its value still serialized."""
+
+    task_path: str
+    task_id: str
+    slot: int  # the position among the task's writes; negative for LangGraph's special channels
+    channel: str
+    value: tuple[str, bytes]
+    epoch: int
+
+
+def position_of(head: Head) -> Position:
+    return Position(head.value_area, head.epoch, head.entry_count, head.is_empty)
+
+
+def refusal(head: Head, run_id: str, seen: Position | None, has_claimed: bool) -> Refusal | None:
+    """Return why the run may not commit on top of `head`, or None if it may.
+
+    `seen` is the position at which the run read or claimed the thread. It is None for a caller
+    that writes without reading, which therefore cannot have missed anything.
+    """
+    if head.writer == run_id or seen is None:
+        return None
+    if not has_claimed and (seen == position_of(head) or (seen.is_empty and head.is_empty)):
+        return None
+    has_existed = has_claimed or not seen.is_empty
+    is_gone = has_existed and head.value_area != seen.value_area
+    return Refusal.DELETED if is_gone else Refusal.CONTINUED
+
+
+def claim(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
+    """Begin the run's epoch. This also cancels a prune or a copy, which may have died."""
+    return end_epoch(head)._replace(
+        writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
+    )
+
+
+def end_epoch(head: Head) -> Head:
+    """Refuse the current run from now on, and all runs that have read the thread so far."""
+    ended = head.ended
+    if head.writer and head.has_large_values:
+        ended = (*ended, (head.epoch, head.value_count))
+    return head._replace(epoch=head.epoch + 1, writer="", value_count=0, ended=ended)
+
+
+def effective_writes(writes: Iterable[Write]) -> list[Write]:
+    """Return those of a checkpoint's writes that count, in the order in which they are applied.
+
+    `writes` are in the order of the log. The first write to a slot stays, except in the special
+    channels, where the last one does.
+    """
+    slots: dict[tuple[str, int], Write] = {}
+    for write in writes:
+        if write.slot < 0 or (write.task_id, write.slot) not in slots:
+            slots[write.task_id, write.slot] = write
+    return sorted(slots.values(), key=lambda write: (write.task_path, write.task_id, write.slot))
+
+
+def open_answer(writes: Iterable[Write]) -> Write | None:
+    """Return the answer to a checkpoint's interrupt on which a run is, or was, still working.
+
+    A run has finished with its answer when a task has interrupted again or failed. A run's writes
+    may be stored in any order, so this compares epochs.
+    """
+    answer, stops = None, []
+    for write in writes:
+        if write.channel == RESUME and write.task_id == NULL_TASK:
+            answer = write
+        elif write.channel in (INTERRUPT, ERROR):
+            stops.append(write.epoch)
+    return answer if answer and stops and max(stops) < answer.epoch else None

@@ -1,0 +1,329 @@
+"""One asynchronous interface to the exact keys of both kinds of client, with retries.
+
+The checkpointer and the store are written once, as coroutines over a `Connection`. With a blocking
+client these coroutines never suspend, so they run in any thread without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+from dynamo_ray import runtime
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.results import ExactFound
+from dynamo_ray.errors import (
+    BadRequestError,
+    BatchError,
+    ConditionFailedError,
+    DynamoError,
+    WrongTypeError,
+)
+
+T = TypeVar("T")
+Work = Coroutine[Any, Any, T]
+Lock = Callable[[], AbstractAsyncContextManager[Any]]
+
+RETRY_S = 30.0  # long enough for a cluster to get over the loss of a node or a coordinator
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 1.0
+CALL_KEYS, CALL_BYTES = 1000, 4_000_000  # a call of this size fits in a short time-out
+
+
+class Backoff:
+    """Growing random pauses between the attempts of one operation, for RETRY_S in total."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._deadline: float | None = None
+        self._pause_s = FIRST_PAUSE_S
+
+    async def pause(self) -> bool:
+        """Wait before the next attempt. Return False instead if the time is used up."""
+        if self._deadline is None:
+            self._deadline = runtime.monotonic() + RETRY_S
+        if runtime.monotonic() >= self._deadline:
+            return False
+        await self._connection.sleep(runtime.rng().uniform(0, self._pause_s))
+        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        return True
+
+
+class Connection(ABC):
+    """The exact keys of a client. Requests are repeated after errors that may pass.
+
+    A conditional write that reports a conflict may therefore have succeeded in an earlier attempt.
+    Callers read the key to find out.
+    """
+
+    def __init__(self, client: Client | AsyncClient) -> None:
+        self.client = client
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return connection_to, (self.client,)
+
+    async def get(self, key: bytes) -> ExactFound:
+        found: ExactFound = await self._retry(lambda: self._call("get", key))
+        return found
+
+    async def put_if(
+        self, key: bytes, value: bytes, version: int, ttl_s: float | None
+    ) -> int | None:
+        """Write the key if it has this version. Return the new version, or None on a conflict."""
+        return await self._conditional("put", key, value, if_version=version, ttl_s=ttl_s)
+
+    async def renew_if(self, key: bytes, version: int, ttl_s: float) -> bool:
+        return await self._conditional("renew", key, ttl_s, if_version=version) is not None
+
+    async def delete_if(self, key: bytes, version: int) -> bool:
+        return await self._conditional("delete", key, if_version=version) is not None
+
+    async def wait(self, key: bytes, version: int, timeout_s: float) -> None:
+        """Wait until the key no longer has this version, but at most `timeout_s`."""
+        await self.sleep(min(timeout_s, 0.05))
+
+    async def keys(
+        self, prefix: bytes, after: bytes | None = None, limit: int | None = None
+    ) -> list[bytes]:
+        return await self._retry(lambda: self._list(prefix, after, limit))
+
+    async def get_many(
+        self, keys: Iterable[bytes], size: Callable[[bytes], int] = len
+    ) -> dict[bytes, ExactFound]:
+        """Return those of the keys that exist. `size` estimates the size of a key's value."""
+        found = await self._many(keys, size, lambda some: self._call("get_many", some))
+        return {key: one for key, one in found.items() if one.found}
+
+    async def put_many(
+        self,
+        items: Mapping[bytes, bytes],
+        ttl_s: float | None,
+        versions: Mapping[bytes, int] | None = None,
+    ) -> set[bytes]:
+        """Write the items, if given only at these versions. Return the keys that were written."""
+
+        def put(some: list[bytes]) -> Awaitable[Any]:
+            conditions = None if versions is None else {key: versions[key] for key in some}
+            part = {key: items[key] for key in some}
+            return self._call("put_many", part, if_versions=conditions, ttl_s=ttl_s)
+
+        return set(await self._many(items, lambda key: len(items[key]), put))
+
+    async def renew_many(
+        self, keys: Iterable[bytes], ttl_s: float, versions: Mapping[bytes, int] | None = None
+    ) -> None:
+        """Give a new lifetime to those keys that still exist, if given only at these versions."""
+
+        def renew(some: list[bytes]) -> Awaitable[Any]:
+            conditions = None if versions is None else {key: versions[key] for key in some}
+            return self._call("renew_many", some, ttl_s, if_versions=conditions)
+
+        await self._many(keys, len, renew)
+
+    async def delete_many(self, keys: Iterable[bytes]) -> None:
+        await self._many(keys, len, lambda some: self._call("delete_many", some))
+
+    async def _conditional(self, name: str, *args: Any, **options: Any) -> int | None:
+        try:
+            version: int = (await self._retry(lambda: self._call(name, *args, **options))).version
+        except ConditionFailedError:
+            return None
+        return version
+
+    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        backoff = Backoff(self)
+        while True:
+            try:
+                return await request()
+            except DynamoError as error:
+                if not error.retryable or not await backoff.pause():
+                    raise
+
+    async def _many(
+        self,
+        keys: Iterable[bytes],
+        size: Callable[[bytes], int],
+        request: Callable[[list[bytes]], Awaitable[Any]],
+    ) -> dict[bytes, Any]:
+        """Send `request` for the keys in batches. Keys whose condition fails have no result."""
+        results: dict[bytes, Any] = {}
+        left: list[bytes] = []
+
+        async def send_the_rest() -> None:
+            try:
+                results.update(await request(list(left)))
+            except BatchError as error:
+                results.update(error.results)
+                failed = {
+                    key: failure
+                    for key, failure in error.failures.items()
+                    if not isinstance(failure, ConditionFailedError)
+                }
+                left[:] = failed
+                if failed:
+                    raise min(failed.values(), key=lambda failure: failure.retryable) from None
+
+        for batch in _batches(keys, size):
+            left[:] = batch
+            await self._retry(send_the_rest)
+        return results
+
+    # ---- what differs between the two kinds of client
+
+    @abstractmethod
+    def run(self, work: Work[T]) -> T:
+        """Run a coroutine that uses this connection, for a synchronous caller."""
+
+    @abstractmethod
+    async def arun(self, work: Work[T], is_slow: bool = False) -> T:
+        """Run such a coroutine for an asynchronous caller. It finishes even if that is cancelled.
+
+        Work that `is_slow` may wait for other callers, so it must not use up their threads.
+        """
+
+    @abstractmethod
+    def repeat(self, work: Callable[[], Work[None]], interval_s: float) -> Callable[[], object]:
+        """Run `work` in the background at intervals. Return a function that stops this."""
+
+    @abstractmethod
+    def new_lock(self) -> Lock:
+        """Return a lock to be used as `async with lock():`."""
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def _call(self, name: str, *args: Any, **options: Any) -> Any: ...
+
+    @abstractmethod
+    async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]: ...
+
+
+class BlockingConnection(Connection):
+    client: Client
+
+    def run(self, work: Work[T]) -> T:
+        try:
+            work.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError("a coroutine over a blocking client has suspended")
+
+    async def arun(self, work: Work[T], is_slow: bool = False) -> T:
+        loop = asyncio.get_running_loop()
+        executor = ThreadPoolExecutor(1) if is_slow else None
+        running = loop.run_in_executor(executor, copy_context().run, self.run, work)
+        if executor is not None:
+            executor.shutdown(wait=False)
+        return await runtime.shielded(running)
+
+    def repeat(self, work: Callable[[], Work[None]], interval_s: float) -> Callable[[], object]:
+        stopped = threading.Event()
+
+        def loop() -> None:
+            while not stopped.wait(interval_s):
+                self.run(work())
+
+        threading.Thread(target=loop, name="dynamo_ray.langgraph", daemon=True).start()
+        return stopped.set
+
+    def new_lock(self) -> Lock:
+        lock = threading.Lock()
+
+        @asynccontextmanager
+        async def hold() -> AsyncIterator[None]:
+            with lock:
+                yield
+
+        return hold
+
+    async def sleep(self, seconds: float) -> None:
+        threading.Event().wait(seconds)
+
+    async def _call(self, name: str, *args: Any, **options: Any) -> Any:
+        return getattr(self.client.exact, name)(*args, **options)
+
+    async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]:
+        return list(self.client.exact.keys(prefix, after=after, limit=limit))
+
+
+class AsyncConnection(Connection):
+    client: AsyncClient
+
+    def __init__(self, client: AsyncClient) -> None:
+        super().__init__(client)
+        self._tasks: set[asyncio.Task[Any]] = set()  # an event loop holds its tasks only weakly
+        self._loop: asyncio.AbstractEventLoop | None = None
+        with suppress(RuntimeError):
+            self._loop = asyncio.get_running_loop()
+
+    def run(self, work: Work[T]) -> T:
+        loop = self._loop
+        if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
+            work.close()
+            raise BadRequestError(
+                "with an AsyncClient, synchronous methods work only in other threads while its"
+                " event loop runs; use the asynchronous method, or pass a Client"
+            )
+        return runtime.call_in_loop(work, loop)
+
+    async def arun(self, work: Work[T], is_slow: bool = False) -> T:
+        self._loop = self._loop or asyncio.get_running_loop()
+        return await runtime.shielded(self._start(work))
+
+    def repeat(self, work: Callable[[], Work[None]], interval_s: float) -> Callable[[], object]:
+        async def loop() -> None:
+            while True:
+                await asyncio.sleep(interval_s)
+                await work()
+
+        return self._start(loop()).cancel
+
+    def new_lock(self) -> Lock:
+        lock = asyncio.Lock()
+        return lambda: lock
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _call(self, name: str, *args: Any, **options: Any) -> Any:
+        return await getattr(self.client.exact, name)(*args, **options)
+
+    async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]:
+        return [key async for key in self.client.exact.keys(prefix, after=after, limit=limit)]
+
+    def _start(self, work: Work[T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+def connection_to(client: Client | AsyncClient) -> Connection:
+    if isinstance(client, Client):
+        return BlockingConnection(client)
+    if isinstance(client, AsyncClient):
+        return AsyncConnection(client)
+    raise WrongTypeError(
+        f"client must be a Client or an AsyncClient, not {type(client).__name__};"
+        " pass the result of dynamo_ray.connect or of await dynamo_ray.connect_async"
+    )
+
+
+def _batches(keys: Iterable[bytes], size: Callable[[bytes], int]) -> list[list[bytes]]:
+    batches: list[list[bytes]] = []
+    total = 0
+    for key in keys:
+        if not batches or len(batches[-1]) == CALL_KEYS or total >= CALL_BYTES:
+            batches.append([])
+            total = 0
+        batches[-1].append(key)
+        total += size(key)
+    return batches

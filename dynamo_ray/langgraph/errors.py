@@ -1,0 +1,31 @@
+"""The exceptions of the checkpointer and the store."""
+
+from __future__ import annotations
+
+from dynamo_ray.errors import DynamoError
+
+
+class ThreadConflictError(DynamoError):
+    """The base class of errors that refuse a change to the thread `thread_id`."""
+
+    def __init__(self, thread_id: str, problem: str) -> None:
+        super().__init__(f"thread {thread_id[:100]!r} {problem}")
+        self.thread_id = thread_id
+
+
+class ThreadMovedOnError(ThreadConflictError):
+    """A run was refused because the thread has changed since the run read it."""
+
+
+class ThreadBusyError(ThreadConflictError):
+    """Another program holds the thread's turn, or changes the thread without a pause."""
+
+    retryable = True
+
+
+class TurnLostError(ThreadConflictError):
+    """A run was refused because the turn in which it began is no longer held."""
+
+
+class UnreadableDataError(DynamoError):
+    """Stored data is incomplete, or has a format that this release does not know."""

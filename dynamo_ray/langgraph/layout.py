@@ -1,0 +1,133 @@
+"""The names of the exact keys that hold threads and items. They are part of the stored format."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.langgraph.records import Large
+
+LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
+ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
+PIECE_BYTES = 1_000_000
+
+
+class Page(NamedTuple):
+    """What the key of a page says about its entries, which all belong to one namespace."""
+
+    key: bytes
+    flush: int
+    last: int  # the greatest entry number
+    lowest: bytes  # the range of checkpoint ids, as returned by `id_bound`
+    highest: bytes
+
+
+class ThreadKeys:
+    """The keys of one thread."""
+
+    def __init__(self, prefix: str, thread_id: str) -> None:
+        start, name = escape(prefix), shorten(thread_id)
+        self.head = heads_prefix(prefix) + name
+        self.turn = b"%b/turn/%b" % (start, name)
+        self.data = b"%b/data/%b/" % (start, name)
+
+    def area_of(self, key: bytes) -> str:
+        return key.removeprefix(self.data).partition(b"/")[0].decode()
+
+    def renewal(self, area: str) -> bytes:
+        """Return the key whose expiry says that the thread's data must be renewed."""
+        return b"%b%b/renewed" % (self.data, area.encode())
+
+    def pages(self, area: str, namespace: str | None = None) -> bytes:
+        """Return the prefix of the pages of a namespace, or of all namespaces."""
+        start = b"%b%b/page/" % (self.data, area.encode())
+        return start if namespace is None else start + shorten(namespace) + b"/"
+
+    def page(self, area: str, namespace: str, flush: int, last: int, ids: list[str]) -> bytes:
+        bounds = [id_bound(one) for one in ids]
+        lowest, highest = _escape_bytes(min(bounds)), _escape_bytes(max(bounds))
+        return b"%b%d/%d/%b/%b" % (self.pages(area, namespace), flush, last, lowest, highest)
+
+    def values(self, area: str) -> bytes:
+        return b"%b%b/value/" % (self.data, area.encode())
+
+    def value(self, area: str, epoch: int, number: int) -> bytes:
+        """Return the prefix of a large value's pieces. Later values sort after it."""
+        return b"%b%012d/%012d/" % (self.values(area), epoch, number)
+
+    def pieces(self, area: str, large: Large) -> list[bytes]:
+        start = self.value(area, large.epoch, large.number)
+        return [b"%b%d" % (start, index) for index in range(-(-large.size // PIECE_BYTES))]
+
+    def split(self, area: str, large: Large, value: bytes) -> dict[bytes, bytes]:
+        """Return the pieces of a large value by key."""
+        return {
+            key: value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
+            for index, key in enumerate(self.pieces(area, large))
+        }
+
+
+def heads_prefix(prefix: str) -> bytes:
+    return escape(prefix) + b"/head/"
+
+
+def parse_page(key: bytes) -> Page:
+    flush, last, lowest, highest = key.split(b"/")[-4:]
+    return Page(key, int(flush), int(last), unquote_to_bytes(lowest), unquote_to_bytes(highest))
+
+
+def parse_piece(key: bytes) -> tuple[int, int]:
+    """Return the epoch and the number of the large value to which a piece belongs."""
+    epoch, number, _ = key.split(b"/")[-3:]
+    return int(epoch), int(number)
+
+
+def id_bound(checkpoint_id: str) -> bytes:
+    return _encode(checkpoint_id)[:ID_BYTES]
+
+
+def items_prefix(prefix: str, namespace: tuple[str, ...]) -> bytes:
+    """Return the prefix of the store's items in a namespace and in all namespaces below it."""
+    return b"/".join([escape(prefix), b"item", *map(escape, namespace), b""])
+
+
+def item_key(prefix: str, namespace: tuple[str, ...], key: str) -> bytes:
+    return items_prefix(prefix, namespace) + b"!" + escape(key)
+
+
+def namespace_of_item(key: bytes) -> tuple[str, ...]:
+    labels = key.split(b"/")[2:-1]
+    return tuple(unquote_to_bytes(label).decode("utf-8", "surrogatepass") for label in labels)
+
+
+def after_items_beside(key: bytes) -> bytes:
+    """Return a key that sorts directly after all items in the same namespace as the item `key`."""
+    return key.rpartition(b"/")[0] + b"/!\xff"
+
+
+def check_prefix(prefix: str) -> str:
+    if not isinstance(prefix, str) or not 0 < len(escape(prefix)) <= LONGEST_NAME:
+        raise BadRequestError(f"prefix must be a string of 1 to {LONGEST_NAME} bytes: {prefix!r}")
+    return prefix
+
+
+def escape(name: str) -> bytes:
+    return _escape_bytes(_encode(name))
+
+
+def shorten(name: str) -> bytes:
+    """Escape a name, or hash it if it is long. Names are therefore never read back from keys."""
+    escaped = escape(name)
+    if len(escaped) <= LONGEST_NAME:
+        return escaped
+    return b"!" + hashlib.sha256(escaped).hexdigest().encode()
+
+
+def _encode(name: str) -> bytes:
+    return name.encode("utf-8", "surrogatepass")
+
+
+def _escape_bytes(name: bytes) -> bytes:
+    return name.replace(b"%", b"%25").replace(b"/", b"%2F").replace(b"!", b"%21")

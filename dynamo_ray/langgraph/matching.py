@@ -1,0 +1,80 @@
+"""Pure functions that match the store's items against filters, and namespaces against patterns."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+from itertools import takewhile
+from typing import Any
+
+from langgraph.store.base import MatchCondition
+
+from dynamo_ray.errors import BadRequestError
+
+ORDERINGS: dict[str, Callable[[Any, Any], Any]] = {
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$lt": operator.lt,
+    "$lte": operator.le,
+}
+OPERATORS = ("$eq", "$ne", *ORDERINGS)
+WILDCARD = "*"
+
+
+def check_filter(wanted: Any) -> None:
+    """Reject unknown operators, even if no item would reach them."""
+    if not isinstance(wanted, dict):
+        return
+    if not _has_operators(wanted):
+        for nested in wanted.values():
+            check_filter(nested)
+    elif unknown := [name for name in wanted if name not in OPERATORS]:
+        raise BadRequestError(
+            f"the filter has the unknown operator {unknown[0]!r}; use {', '.join(OPERATORS)}"
+        )
+
+
+def matches_filter(value: Any, wanted: Any) -> bool:
+    """Return whether a JSON value matches a filter. Values that cannot be ordered do not match."""
+    if isinstance(wanted, dict) and _has_operators(wanted):
+        return all(_compare(value, name, operand) for name, operand in wanted.items())
+    if isinstance(wanted, dict):
+        return isinstance(value, dict) and all(
+            matches_filter(value.get(name), nested) for name, nested in wanted.items()
+        )
+    if isinstance(wanted, list | tuple):
+        is_as_long = isinstance(value, list) and len(value) == len(wanted)
+        return is_as_long and all(map(matches_filter, value, wanted))
+    return bool(value == wanted)
+
+
+def matches_namespace(namespace: tuple[str, ...], condition: MatchCondition) -> bool:
+    extra = len(namespace) - len(condition.path)
+    labels = namespace if condition.match_type == "prefix" else namespace[extra:]
+    pairs = zip(condition.path, labels, strict=False)
+    return extra >= 0 and all(wanted in (WILDCARD, label) for wanted, label in pairs)
+
+
+def fixed_prefix(conditions: Iterable[MatchCondition]) -> tuple[str, ...]:
+    """Return the labels with which every namespace that meets the conditions begins."""
+    prefixes = [
+        tuple(takewhile(lambda label: label != WILDCARD, condition.path))
+        for condition in conditions
+        if condition.match_type == "prefix"
+    ]
+    return max(prefixes, key=len, default=())
+
+
+def _has_operators(wanted: dict[Any, Any]) -> bool:
+    return any(str(name).startswith("$") for name in wanted)
+
+
+def _compare(value: Any, name: str, operand: Any) -> bool:
+    if name not in ORDERINGS:
+        return bool(value == operand) == (name == "$eq")
+    try:
+        if isinstance(value, str) != isinstance(operand, str):  # a number in text counts as one
+            value, operand = float(value), float(operand)
+        return bool(ORDERINGS[name](value, operand))
+    except (TypeError, ValueError):
+        return False

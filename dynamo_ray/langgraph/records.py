@@ -1,0 +1,170 @@
+"""The stored form of a thread: a log of entries, of which the newest are in the thread's head.
+
+A thread changes only by a conditional write of its head. Older entries are in pages, and large
+values in pieces; both are immutable. Keep this module and docs/langgraph.md in step: any change to
+the encoding needs a new FORMAT, and the earlier ones must stay readable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import msgpack
+
+from dynamo_ray.langgraph.errors import UnreadableDataError
+
+FORMAT = 1
+ROOT = ""  # the namespace of the outermost graph
+
+
+class Large(NamedTuple):
+    """A reference to a large value: the `number`th that the run of `epoch` has stored."""
+
+    epoch: int
+    number: int
+    size: int
+
+
+Body = bytes | Large
+
+
+class CheckpointEntry(NamedTuple):
+    """A checkpoint. `body` holds it without the values in `channels`, which are large."""
+
+    number: int  # the position in the thread's log, from 1
+    namespace: str
+    id: str
+    parent: str | None
+    metadata: Body
+    body: Body
+    channels: Mapping[str, Body]
+    replays: tuple[str, ...] = ()  # the delta channels that are rebuilt from its ancestors
+    is_hidden: bool = False  # deleted, but a delta channel of a descendant still needs it
+
+
+class WritesEntry(NamedTuple):
+    """The writes that one task has added to the checkpoint `id` in one call."""
+
+    number: int
+    namespace: str
+    id: str
+    task_id: str
+    task_path: str
+    body: Body
+    epoch: int = 0  # of the run that wrote them
+
+
+Entry = CheckpointEntry | WritesEntry
+
+
+class Paged(NamedTuple):
+    """A summary of pages: how many there are, and the greatest checkpoint id in them."""
+
+    total: int = 0
+    highest_id: str = ""
+
+    def plus(self, other: Paged) -> Paged:
+        return Paged(self.total + other.total, max(self.highest_id, other.highest_id))
+
+
+class Head(NamedTuple):
+    """The mutable record of a thread.
+
+    An *area* is a random name under which keys are stored. A name is never used again once it has
+    left the head. An *epoch* is the time in which one run may write.
+    """
+
+    thread_id: str
+    value_area: str  # changes only if the thread is deleted
+    page_area: str  # changes whenever entries are removed
+    ttl_s: float | None = None
+    staging_area: str = ""  # where a prune or a copy is preparing the thread's next contents
+    has_garbage: bool = False  # a deletion, prune or copy has not yet finished its sweep
+    turn: str = ""  # the token of the latest turn, which is in force while its lease lasts
+    epoch: int = 0
+    writer: str = ""  # the run of this epoch, if there is one
+    has_large_values: bool = False  # set before the first one is written
+    value_count: int = 0  # the large values that this epoch has committed
+    ended: tuple[tuple[int, int], ...] = ()  # (epoch, value_count) of the latest earlier runs
+    entry_count: int = 0
+    flush_count: int = 0
+    root_pages: Paged = Paged()
+    nested_pages: Paged = Paged()  # of all other namespaces together
+    entries: tuple[Entry, ...] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.entries and not self.flush_count
+
+
+def large_values(entry: Entry) -> list[Large]:
+    bodies = [entry.body]
+    if isinstance(entry, CheckpointEntry):
+        bodies += [entry.metadata, *entry.channels.values()]
+    return [body for body in bodies if isinstance(body, Large)]
+
+
+def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
+    """Return the entry with `change` applied to each of its bodies."""
+    if isinstance(entry, WritesEntry):
+        return entry._replace(body=change(entry.body))
+    channels = {name: change(body) for name, body in entry.channels.items()}
+    return entry._replace(
+        metadata=change(entry.metadata), body=change(entry.body), channels=channels
+    )
+
+
+def pack(fields: Any) -> bytes:
+    packed: bytes = msgpack.packb(fields, unicode_errors="surrogatepass")
+    return packed
+
+
+def unpack(packed: bytes) -> Any:
+    return msgpack.unpackb(packed, use_list=False, unicode_errors="surrogatepass")
+
+
+def encode_head(head: Head) -> bytes:
+    return pack((FORMAT, head))
+
+
+def decode_head(packed: bytes) -> Head:
+    *fields, root, nested, entries = _contents(packed)
+    return Head._make((*fields, Paged(*root), Paged(*nested), tuple(map(_entry_from, entries))))
+
+
+def encode_page(entries: Iterable[Entry]) -> bytes:
+    return pack((FORMAT, tuple(entries)))
+
+
+def decode_page(packed: bytes) -> list[Entry]:
+    return [_entry_from(fields) for fields in _contents(packed)]
+
+
+def check_format(number: Any) -> None:
+    if number != FORMAT:
+        raise UnreadableDataError(
+            f"the data has format {number!r}, but this release reads only format {FORMAT};"
+            " upgrade dynamo-ray"
+        )
+
+
+def _contents(packed: bytes) -> Any:
+    try:
+        number, contents, *_ = unpack(packed)
+    except (ValueError, TypeError) as error:
+        raise UnreadableDataError(
+            "a key under the checkpointer's prefix holds other data; choose another prefix"
+        ) from error
+    check_format(number)
+    return contents
+
+
+def _entry_from(fields: tuple[Any, ...]) -> Entry:
+    """Rebuild an entry. The two kinds differ in their number of fields."""
+    kind = WritesEntry if len(fields) == len(WritesEntry._fields) else CheckpointEntry
+    return with_bodies(kind._make(fields), _body_from)
+
+
+def _body_from(body: Any) -> Body:
+    return body if isinstance(body, bytes) else Large._make(body)

@@ -1,0 +1,254 @@
+"""A run's writes to a thread: claiming the thread, and committing waiting entries together."""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, cast
+
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.langgraph import admission, paging
+from dynamo_ray.langgraph.admission import Position, Refusal, position_of
+from dynamo_ray.langgraph.errors import ThreadMovedOnError
+from dynamo_ray.langgraph.records import Body, CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.snapshot import StaleSnapshotError
+from dynamo_ray.langgraph.thread import Attempts, State, Thread, random_name
+from dynamo_ray.langgraph.turn import Turn, busy, current_turn
+
+Name = tuple[str, str]  # a checkpoint's namespace and id
+
+# The checkpoint that ends a step follows the step's last writes at once. They wait this long for
+# it, so that one commit stores both.
+LINGER_S = 0.002
+
+
+@dataclass
+class Waiting:
+    """An entry in a run's queue. After its commit, `entry` is the form in which it was stored."""
+
+    entry: Entry
+    is_done: bool = False
+
+
+class Run:
+    """The writer for one invocation of a graph with all its subgraphs, or for one direct caller.
+
+    It may be used by several threads or tasks. Once a commit has failed, all later ones fail.
+    """
+
+    def __init__(self, thread: Thread, is_graph: bool = False) -> None:
+        self.thread, self.is_graph = thread, is_graph
+        self.open_answer: tuple[str, tuple[str, bytes]] | None = None  # (checkpoint id, value)
+        self._id = random_name()
+        self._turn: Turn | None = None
+        self._state: State | None = None
+        self._seen: Position | None = None
+        self._has_claimed = self._has_written = self._has_cleaned_up = False
+        self._has_delta_channels = False
+        self._failure: DynamoError | None = None
+        # By namespace: the latest checkpoint that has large values, and its channels' versions.
+        self._reusable: dict[str, tuple[CheckpointEntry, Mapping[str, Any]]] = {}
+        self._committing = thread.connection.new_lock()
+        self._mutex = threading.Lock()  # for the following, never held during a request
+        self._queue: deque[Waiting] = deque()
+        self._early: dict[Name, list[WritesEntry]] = {}
+        # The page area in which each checkpoint was last known to exist; None while it is queued.
+        self._known: dict[Name, str | None] = {}
+
+    def observe(self, state: State, checkpoint: CheckpointEntry | None) -> None:
+        """Record what the run has read. Its first read is the one that it must continue."""
+        with self._mutex:
+            if self._state is None:
+                self._state, self._seen = state, position_of(state.head)
+                self._turn = current_turn(self.thread)
+            if checkpoint is not None:
+                self._known[checkpoint.namespace, checkpoint.id] = state.head.page_area
+
+    def offer_for_reuse(self, checkpoint: CheckpointEntry, versions: Mapping[str, Any]) -> None:
+        """Remember a stored checkpoint's large values, so that its child can share them."""
+        if checkpoint.channels:
+            self._reusable[checkpoint.namespace] = checkpoint, dict(versions)
+
+    def reusable(
+        self, namespace: str, parent: str | None, versions: Mapping[str, Any]
+    ) -> dict[str, Body]:
+        """Return the parent's large values of those channels that still have the same version.
+
+        Only the parent qualifies, because two branches may give one version different values.
+        """
+        checkpoint, old_versions = self._reusable.get(namespace, (None, {}))
+        if checkpoint is None or checkpoint.id != parent:
+            return {}
+        return {
+            name: body
+            for name, body in checkpoint.channels.items()
+            if name in versions and versions[name] == old_versions.get(name)
+        }
+
+    async def check_turn(self, head: Head) -> None:
+        """Raise an error if the run's turn is over, or if the thread is held by another."""
+        if self._turn is not None:
+            self._turn.check()
+            # A head that has expired or was replaced has no token, but the lease still counts.
+            if (
+                head.turn != self._turn.token
+                and await self.thread.turn_holder() != self._turn.token
+            ):
+                raise self._turn.lost()
+        elif head.turn and await self.thread.turn_holder():
+            raise busy(self.thread.id)
+
+    def refuse_unless_begun(self, reason: Refusal) -> None:
+        """Refuse the run, unless it has already begun to write and so decides the outcome."""
+        with self._mutex:
+            if not self._has_written:
+                self._failure = ThreadMovedOnError(self.thread.id, reason.value)
+
+    async def add_checkpoint(self, entry: CheckpointEntry) -> CheckpointEntry:
+        """Commit a checkpoint, and return it as it was stored."""
+        name, waiting = (entry.namespace, entry.id), Waiting(entry)
+        with self._mutex:
+            self._known[name] = None
+            self._has_delta_channels |= bool(entry.replays)
+            last = self._enqueue(waiting, *map(Waiting, self._early.pop(name, ())))
+        await self._commit_through(last)
+        return cast(CheckpointEntry, waiting.entry)
+
+    async def add_writes(self, entry: WritesEntry, may_end_step: bool) -> None:
+        """Commit a task's writes, or keep them until their checkpoint arrives.
+
+        A graph may run ahead of its checkpoints. Writes are of no use without theirs, and would
+        be left behind if it were never stored.
+        """
+        name = entry.namespace, entry.id
+        with self._mutex:
+            if self.is_graph and name not in self._known and self._failure is None:
+                self._early.setdefault(name, []).append(entry)
+                return
+            last = self._enqueue(Waiting(entry))
+        # With delta channels, LangGraph holds the checkpoint back until the writes are stored.
+        if self.is_graph and may_end_step and not self._has_delta_channels:
+            async with self._committing():  # the next checkpoint comes only after the previous one
+                is_done = last.is_done
+            if not is_done:
+                await self.thread.connection.sleep(LINGER_S)
+        await self._commit_through(last)
+
+    def _enqueue(self, *waiting: Waiting) -> Waiting:
+        if self._failure is not None:
+            raise copy.copy(self._failure)
+        self._has_written = True
+        self._queue.extend(waiting)
+        return waiting[-1]
+
+    async def _commit_through(self, last: Waiting) -> None:
+        async with self._committing():
+            while not last.is_done:
+                if self._failure is not None:
+                    raise copy.copy(self._failure)
+                try:
+                    await self._commit_queue()
+                except BaseException as error:
+                    self._fail(error)
+                    raise
+
+    def _fail(self, error: BaseException) -> None:
+        # Keep a copy without the traceback, whose frames would keep the whole graph alive.
+        if isinstance(error, DynamoError):
+            self._failure = copy.copy(error)
+        else:
+            self._failure = DynamoError("an earlier write of this run failed; run the graph again")
+        with self._mutex:
+            self._queue.clear()
+            self._early.clear()
+
+    async def _commit_queue(self) -> None:
+        """Commit the first entries of the queue."""
+        if self._state is None:
+            self._state, self._turn = await self.thread.read(), current_turn(self.thread)
+        with self._mutex:
+            drafts = [waiting.entry for waiting in self._queue]
+        state, attempts = self._state, Attempts(self.thread)
+        stored: list[Entry] = []
+        while not stored:
+            await attempts.next()
+            try:
+                state, stored = await self._attempt(state, drafts)
+            except StaleSnapshotError:
+                state = await self.thread.read()
+        with self._mutex:
+            for entry in stored:
+                waiting = self._queue.popleft()
+                waiting.entry, waiting.is_done = entry, True
+        self._state = state
+        if not self._has_cleaned_up:
+            self._has_cleaned_up = True
+            with suppress(DynamoError):  # the entries are stored, and the next run tries again
+                self._state = await self.thread.clean_up(state)
+
+    async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
+        """Try one commit. Return the thread's new state, and the entries that were stored."""
+        await self._admit(state.head, drafts)
+        appended = paging.append(self._claimed(state.head), drafts)
+        if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
+            # The head must say that this run may leave pieces behind before it writes any.
+            state = await self.thread.commit(
+                state, lambda head: self._claimed(head)._replace(has_large_values=True)
+            )
+            self._note_claim(state.head)
+            return state, []
+
+        def change(head: Head) -> Head:
+            grown = appended.head
+            return self._claimed(head)._replace(
+                entries=(*head.entries, *appended.entries),
+                entry_count=grown.entry_count,
+                value_count=grown.value_count,
+            )
+
+        state = await self.thread.commit(state, change, appended.values)
+        self._note_claim(state.head)
+        if state.head.writer != self._id or state.head.entry_count != appended.head.entry_count:
+            return state, []
+        with self._mutex:
+            for entry in appended.entries:
+                if isinstance(entry, CheckpointEntry):
+                    self._known[entry.namespace, entry.id] = appended.head.page_area
+        return state, appended.entries
+
+    def _claimed(self, head: Head) -> Head:
+        if head.writer == self._id:
+            return head
+        token = "" if self._turn is None else self._turn.token
+        return admission.claim(head, self._id, token, self.thread.ttl_s)
+
+    def _note_claim(self, head: Head) -> None:
+        if head.writer == self._id and self._seen is not None:
+            self._has_claimed, self._seen = True, position_of(head)
+
+    async def _admit(self, head: Head, drafts: list[Entry]) -> None:
+        await self.check_turn(head)
+        reason = admission.refusal(head, self._id, self._seen, self._has_claimed)
+        if reason is None and not await self._parents_exist(head, drafts):
+            reason = Refusal.PRUNED
+        if reason is not None:
+            raise ThreadMovedOnError(self.thread.id, reason.value)
+
+    async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
+        """Return whether the new checkpoints' parents have survived any prune since they were read.
+
+        A checkpoint shares large values with its parent, and rebuilds delta channels from it.
+        """
+        for entry in drafts:
+            if not isinstance(entry, CheckpointEntry) or entry.parent is None:
+                continue
+            name = entry.namespace, entry.parent
+            if self._known.get(name) not in (None, head.page_area):
+                parent = await self.thread.snapshot(head, entry.namespace).find(*name)
+                if parent is None or parent.is_hidden:
+                    return False
+        return True

@@ -1,0 +1,105 @@
+"""Conversion between LangGraph's checkpoints and the entries of a thread's log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from langgraph.checkpoint.base import WRITES_IDX_MAP, Checkpoint, CheckpointMetadata
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from dynamo_ray.langgraph.admission import Write, effective_writes
+from dynamo_ray.langgraph.paging import INLINE_BYTES
+from dynamo_ray.langgraph.records import Body, CheckpointEntry, WritesEntry, pack, unpack
+from dynamo_ray.langgraph.snapshot import Snapshot
+
+
+def checkpoint_entry(
+    serde: SerializerProtocol,
+    namespace: str,
+    parent: str | None,
+    checkpoint: Checkpoint,
+    metadata: CheckpointMetadata,
+    unchanged: Mapping[str, Body],
+) -> CheckpointEntry:
+    """Serialize a checkpoint, except for the `unchanged` channels, which are already stored."""
+    values = checkpoint["channel_values"]
+    small: dict[str, tuple[str, bytes]] = {}
+    large: dict[str, Body] = {}
+    for channel, value in values.items():
+        if channel in unchanged:
+            large[channel] = unchanged[channel]
+        elif len((typed := serde.dumps_typed(value))[1]) > INLINE_BYTES:
+            large[channel] = pack(typed)
+        else:
+            small[channel] = typed
+    rest = {name: value for name, value in checkpoint.items() if name != "channel_values"}
+    replays = tuple(
+        channel
+        for channel in metadata.get("counters_since_delta_snapshot") or ()
+        if channel in checkpoint["channel_versions"] and channel not in values
+    )
+    return CheckpointEntry(
+        number=0,
+        namespace=namespace,
+        id=checkpoint["id"],
+        parent=parent,
+        metadata=pack(serde.dumps_typed(metadata)),
+        body=pack((serde.dumps_typed(rest), small)),
+        channels=large,
+        replays=replays,
+    )
+
+
+def writes_entry(
+    serde: SerializerProtocol,
+    namespace: str,
+    checkpoint_id: str,
+    writes: Sequence[tuple[str, Any]],
+    task_id: str,
+    task_path: str,
+) -> WritesEntry:
+    rows = [
+        (WRITES_IDX_MAP.get(channel, index), channel, serde.dumps_typed(value))
+        for index, (channel, value) in enumerate(writes)
+    ]
+    return WritesEntry(0, namespace, checkpoint_id, str(task_id), task_path, pack(rows))
+
+
+def is_same(serde: SerializerProtocol, stored: tuple[str, bytes], value: Any) -> bool:
+    """Return whether `value` equals a serialized one. The bytes may differ, as with encryption."""
+    typed = serde.dumps_typed(value)
+    return typed == stored or (serde.loads_typed(typed) == serde.loads_typed(stored)) is True
+
+
+class Decoder:
+    """Deserializes entries whose large values the snapshot has loaded."""
+
+    def __init__(self, serde: SerializerProtocol, snapshot: Snapshot) -> None:
+        self._serde, self._snapshot = serde, snapshot
+
+    def value(self, body: Body) -> Any:
+        return self._serde.loads_typed(self._unpack(body))
+
+    def metadata(self, entry: CheckpointEntry) -> CheckpointMetadata:
+        return cast(CheckpointMetadata, self.value(entry.metadata))
+
+    def checkpoint(self, entry: CheckpointEntry) -> Checkpoint:
+        rest, small = self._unpack(entry.body)
+        values = {channel: self._serde.loads_typed(typed) for channel, typed in small.items()}
+        values |= {channel: self.value(body) for channel, body in entry.channels.items()}
+        return cast(Checkpoint, {**self._serde.loads_typed(rest), "channel_values": values})
+
+    def small_channels(self, entry: CheckpointEntry) -> dict[str, tuple[str, bytes]]:
+        small: dict[str, tuple[str, bytes]] = self._unpack(entry.body)[1]
+        return small
+
+    def writes(self, checkpoint: CheckpointEntry) -> list[Write]:
+        return effective_writes(
+            Write(entry.task_path, entry.task_id, slot, channel, typed, entry.epoch)
+            for entry in self._snapshot.writes_of(checkpoint)
+            for slot, channel, typed in self._unpack(entry.body)
+        )
+
+    def _unpack(self, body: Body) -> Any:
+        return unpack(self._snapshot.bytes_of(body))

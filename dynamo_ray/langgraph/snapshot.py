@@ -1,0 +1,158 @@
+"""Reading a thread as of one head. Pages are fetched only when needed, and each at most once."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Sequence
+from typing import NoReturn
+
+from dynamo_ray.langgraph.connection import Connection
+from dynamo_ray.langgraph.errors import UnreadableDataError
+from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound, parse_page
+from dynamo_ray.langgraph.paging import FLUSH_BYTES
+from dynamo_ray.langgraph.records import (
+    ROOT,
+    Body,
+    CheckpointEntry,
+    Entry,
+    Head,
+    Large,
+    Paged,
+    WritesEntry,
+    decode_head,
+    decode_page,
+)
+
+READ_AHEAD_PAGES = 16
+
+
+class StaleSnapshotError(Exception):
+    """The thread was pruned or deleted while it was read. The reader starts again."""
+
+
+class Snapshot:
+    """The entries of one namespace of a thread, or of all if `namespace` is None."""
+
+    def __init__(
+        self, connection: Connection, keys: ThreadKeys, head: Head, namespace: str | None = None
+    ) -> None:
+        self.head = head
+        self._connection, self._keys, self._namespace = connection, keys, namespace
+        self._unread: list[Page] | None = None  # newest first, once they have been listed
+        self._entries: dict[int, Entry] = {}
+        self._checkpoints: dict[tuple[str, str], CheckpointEntry] = {}
+        self._writes: dict[tuple[str, str], list[WritesEntry]] = {}
+        self._upcoming: list[int] = []  # a heap of the negated numbers that `older` has yet to pass
+        self._values: dict[Large, bytes] = {}
+        self._add(entry for entry in head.entries if namespace in (None, entry.namespace))
+
+    async def latest(self) -> CheckpointEntry | None:
+        """Return the checkpoint that was put last, whatever the clock of its writer said."""
+        visible = [one for one in self._checkpoints.values() if not one.is_hidden]
+        found = visible if self._unread is None and visible else await self.older(1)
+        return max(found, key=lambda one: one.number, default=None)
+
+    async def older(self, most: int) -> list[CheckpointEntry]:
+        """Return the next visible checkpoints, newest first; none when all have been returned."""
+        found: list[CheckpointEntry] = []
+        while len(found) < most:
+            unread = await self._unread_pages()
+            if unread and (not self._upcoming or -self._upcoming[0] < unread[0].last):
+                await self._read(unread[: min(most, READ_AHEAD_PAGES)])
+            elif self._upcoming:
+                entry = self._entries[-heapq.heappop(self._upcoming)]
+                current = self._checkpoints[entry.namespace, entry.id]
+                if current is entry and not current.is_hidden:
+                    found.append(current)
+            else:
+                break
+        return found
+
+    async def find(self, namespace: str, checkpoint_id: str) -> CheckpointEntry | None:
+        """Return a checkpoint by its id, even if it is hidden."""
+        await self.fetch([checkpoint_id])
+        return self._checkpoints.get((namespace, checkpoint_id))
+
+    async def fetch(self, ids: Sequence[str]) -> None:
+        """Read the pages that may hold these checkpoints or their writes."""
+        if ids and min(ids) <= self._paged().highest_id:
+            lowest, highest = min(map(id_bound, ids)), max(map(id_bound, ids))
+            pages = await self._unread_pages()
+            await self._read([p for p in pages if p.lowest <= highest and lowest <= p.highest])
+
+    def writes_of(self, checkpoint: CheckpointEntry) -> list[WritesEntry]:
+        """Return the writes of a checkpoint that has been fetched, in the order of the log."""
+        writes = self._writes.get((checkpoint.namespace, checkpoint.id), [])
+        return sorted(writes, key=lambda entry: entry.number)
+
+    async def all_entries(self) -> list[Entry]:
+        await self._read(await self._unread_pages())
+        return [self._entries[number] for number in sorted(self._entries)]
+
+    async def load(self, bodies: Iterable[Body]) -> None:
+        """Read the large values among `bodies` for `bytes_of`, and forget all others."""
+        wanted = {body for body in bodies if isinstance(body, Large)}
+        self._values = {one: value for one, value in self._values.items() if one in wanted}
+        area = self.head.value_area
+        pieces = {one: self._keys.pieces(area, one) for one in wanted - self._values.keys()}
+        sizes = {key: min(one.size, PIECE_BYTES) for one, keys in pieces.items() for key in keys}
+        found = await self._connection.get_many(sizes, sizes.__getitem__)
+        if len(found) < len(sizes):
+            await self.report_missing("a large value")
+        for one, keys in pieces.items():
+            self._values[one] = b"".join(found.pop(key).value or b"" for key in keys)
+
+    def bytes_of(self, body: Body) -> bytes:
+        return self._values[body] if isinstance(body, Large) else body
+
+    async def report_missing(self, what: str) -> NoReturn:
+        await self._check_current()
+        raise UnreadableDataError(
+            f"{what} of thread {self.head.thread_id[:100]!r} is missing;"
+            " restore its keys from a backup, or delete the thread"
+        )
+
+    def _paged(self) -> Paged:
+        """Return the head's summary that includes this snapshot's pages."""
+        root, nested = self.head.root_pages, self.head.nested_pages
+        if self._namespace is None:
+            return root.plus(nested)
+        return root if self._namespace == ROOT else nested
+
+    async def _unread_pages(self) -> list[Page]:
+        if self._unread is None:
+            listed = []
+            if self._paged().total:
+                prefix = self._keys.pages(self.head.page_area, self._namespace)
+                listed = await self._connection.keys(prefix)
+                await self._check_current()  # a sweep may have removed pages during the listing
+            pages = [page for page in map(parse_page, listed) if page.flush < self.head.flush_count]
+            if self._namespace in (None, ROOT) and len(pages) != self._paged().total:
+                await self.report_missing("a page")
+            self._unread = sorted(pages, key=lambda page: -page.last)
+        return self._unread
+
+    async def _read(self, pages: Sequence[Page]) -> None:
+        if not pages:
+            return
+        found = await self._connection.get_many([page.key for page in pages], lambda _: FLUSH_BYTES)
+        if len(found) < len(pages):
+            await self.report_missing("a page")
+        self._unread = [page for page in self._unread or () if page.key not in found]
+        for page in found.values():
+            self._add(decode_page(page.value or b""))
+
+    def _add(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            self._entries[entry.number] = entry
+            name = entry.namespace, entry.id
+            if isinstance(entry, WritesEntry):
+                self._writes.setdefault(name, []).append(entry)
+            elif self._checkpoints.get(name, entry).number <= entry.number:  # the last put counts
+                self._checkpoints[name] = entry
+                heapq.heappush(self._upcoming, -entry.number)
+
+    async def _check_current(self) -> None:
+        found = await self._connection.get(self._keys.head)
+        if found.value is None or decode_head(found.value).page_area != self.head.page_area:
+            raise StaleSnapshotError

@@ -1,0 +1,194 @@
+"""Tests of the pure functions that admit runs, page entries and find garbage."""
+
+import pytest
+
+from dynamo_ray.langgraph import admission, garbage, paging
+from dynamo_ray.langgraph.admission import NULL_TASK, Refusal, Write, position_of, refusal
+from dynamo_ray.langgraph.layout import ThreadKeys, parse_page
+from dynamo_ray.langgraph.records import (
+    CheckpointEntry,
+    Head,
+    Large,
+    WritesEntry,
+    decode_head,
+    decode_page,
+    encode_head,
+)
+
+KEYS = ThreadKeys("p", "t")
+EMPTY = Head("t", "values", "pages")
+
+
+def checkpoint(name, parent=None, namespace="", body=b"", **more):
+    return CheckpointEntry(0, namespace, name, parent, b"", body, {})._replace(**more)
+
+
+def writes(name, body=b"", namespace=""):
+    return WritesEntry(0, namespace, name, "task", "", body)
+
+
+def claimed(head, run_id):
+    return admission.claim(head, run_id, "", None)
+
+
+def grown(head, *drafts):
+    return paging.append(head, drafts).head
+
+
+def numbered(*drafts):
+    return [draft._replace(number=number) for number, draft in enumerate(drafts, 1)]
+
+
+READ = grown(claimed(EMPTY, "old"), checkpoint("a"))
+DELETED = Head("t", "other values", "other pages")
+
+
+@pytest.mark.parametrize(
+    ("seen", "head", "expected"),
+    [
+        (READ, READ, None),
+        (READ, paging.rebuild(READ, "pruned", READ.entries, KEYS)[0], None),
+        (READ, grown(READ, writes("a")), Refusal.CONTINUED),
+        (READ, claimed(READ, "rival"), Refusal.CONTINUED),
+        (READ, admission.end_epoch(READ), Refusal.CONTINUED),
+        (READ, DELETED, Refusal.DELETED),
+        (READ, grown(claimed(DELETED, "old"), checkpoint("a")), Refusal.DELETED),
+        (EMPTY, DELETED, None),
+        (EMPTY, grown(claimed(DELETED, "rival"), checkpoint("a")), Refusal.CONTINUED),
+    ],
+)
+def test_run_may_claim_only_the_thread_that_it_has_read(seen, head, expected):
+    assert refusal(head, "me", position_of(seen), has_claimed=False) is expected
+
+
+@pytest.mark.parametrize("start", [EMPTY, READ])
+def test_run_may_write_until_its_epoch_ends(start):
+    mine = claimed(start, "me")
+    seen = position_of(mine)
+    assert refusal(grown(mine, checkpoint("b")), "me", seen, True) is None
+    assert refusal(claimed(mine, "rival"), "me", seen, True) is Refusal.CONTINUED
+    assert refusal(admission.end_epoch(mine), "me", seen, True) is Refusal.CONTINUED
+    assert refusal(DELETED, "me", seen, True) is Refusal.DELETED
+
+
+def test_caller_that_has_read_nothing_is_not_refused():
+    assert refusal(READ, "me", None, False) is None
+
+
+def test_claim_cancels_staging_and_keeps_the_lifetime_of_an_existing_thread():
+    head = admission.claim(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
+    assert (head.staging_area, head.ttl_s) == ("", 5)
+    assert admission.claim(EMPTY, "me", "", 9).ttl_s == 9
+
+
+def write(channel, epoch, task_id="task", slot=0, path=""):
+    return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
+
+
+def test_first_write_to_a_slot_stays_except_in_special_channels():
+    log = [write("x", 1), write("__error__", 1, slot=-1), write("x", 2)]
+    log += [write("__error__", 2, slot=-1), write("x", 2, "a", path="~")]
+    assert admission.effective_writes(log) == [log[3], log[0], log[4]]
+
+
+@pytest.mark.parametrize(
+    ("others", "is_open"),
+    [
+        ([write("__interrupt__", 1)], True),
+        ([write("__interrupt__", 1), write("result", 2)], True),
+        ([write("__interrupt__", 2)], False),
+        ([write("__interrupt__", 1), write("__error__", 3)], False),
+        ([], False),
+    ],
+)
+def test_answer_is_open_until_a_task_interrupts_again_or_fails(others, is_open):
+    answer = write("__resume__", 2, NULL_TASK)
+    for log in ([answer, *others], [*others, answer]):
+        assert admission.open_answer(log) == (answer if is_open else None)
+
+
+def test_append_numbers_large_values_and_bounds_a_commit():
+    head = claimed(EMPTY, "me")._replace(value_count=3)
+    big = bytes(paging.INLINE_BYTES + 1)
+    appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
+    assert list(appended.values) == [Large(1, 3, len(big)), Large(1, 4, len(big))]
+    assert appended.head.value_count == 5
+    assert decode_head(encode_head(appended.head)) == appended.head
+    many = paging.append(head, [writes("a", big[1:])] * 1000)
+    assert 1 < len(many.entries) < 40
+
+
+def test_flush_loses_nothing_and_retains_the_latest_root_checkpoint():
+    body = bytes(5000)
+    drafts = [checkpoint(name, body=body) for name in "cab"] + [writes("b"), writes("a")]
+    head = grown(EMPTY, *drafts, checkpoint("z", None, "sub", body), writes("z", body, "sub"))
+    flushed, pages = paging.flush(head, KEYS)
+    assert [entry.id for entry in flushed.entries] == ["b", "b"]
+    paged = [entry for page in pages.values() for entry in decode_page(page)]
+    assert sorted([*paged, *flushed.entries], key=lambda one: one.number) == list(head.entries)
+    assert [parse_page(key)[1:] for key in pages] == [(0, 5, b"a", b"c"), (0, 7, b"z", b"z")]
+    assert (flushed.root_pages, flushed.nested_pages) == ((1, "c"), (1, "z"))
+    assert paging.flush(flushed, KEYS) == (flushed, {})
+
+
+def test_head_stays_small_however_many_writes_a_checkpoint_has():
+    head = grown(EMPTY, checkpoint("a"))
+    for _ in range(300):
+        head = grown(paging.flush(head, KEYS)[0], writes("a", bytes(1000)))
+        assert len(encode_head(head)) < paging.RETAINED_BYTES + 2000
+
+
+def piece(epoch, number, area="values"):
+    return KEYS.pieces(area, Large(epoch, number, 1))[0]
+
+
+def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
+    head = EMPTY._replace(epoch=2, value_count=2, staging_area="staged")
+    entries = [writes("a", Large(1, 0, 1)), checkpoint("a", channels={"x": Large(2, 0, 1)})]
+    pages = {
+        area: KEYS.page(area, "", 0, 1, ["a"]) for area in ("pages", "staged", "values", "old")
+    }
+    spared = [piece(1, 0), piece(2, 0), piece(2, 2), piece(1, 1, "staged"), KEYS.renewal("values")]
+    spared += [pages["pages"], pages["staged"]]
+    doomed = [piece(1, 1), piece(1, 7), piece(2, 1), piece(1, 0, "old")]
+    doomed += [pages["values"], pages["old"]]
+    assert garbage.unreferenced_keys(spared + doomed, head, entries, KEYS) == doomed
+
+
+def test_only_uncommitted_pieces_of_ended_epochs_are_abandoned():
+    head = EMPTY._replace(epoch=5, writer="me", value_count=2, has_large_values=True)
+    head = claimed(head, "next")
+    listed = [piece(4, 9), piece(5, 1), piece(5, 2), piece(5, 3), piece(6, 0), piece(7, 0)]
+    assert garbage.abandoned_pieces(listed, head) == [piece(5, 2), piece(5, 3)]
+
+
+def test_prune_keeps_the_latest_checkpoint_of_each_namespace_with_its_writes():
+    log = numbered(
+        checkpoint("b"),
+        writes("b"),
+        checkpoint("s", None, "sub"),
+        checkpoint("a", "b"),
+        writes("a"),
+    )
+    assert garbage.latest_only(log) == log[2:]
+
+
+def test_prune_hides_ancestors_back_to_the_snapshot_of_each_delta_channel():
+    seeds = {"x": Large(1, 0, 1), "other": Large(1, 1, 1)}
+    log = numbered(
+        checkpoint("a"),
+        checkpoint("b", "a", channels=seeds, replays=("y",)),
+        writes("b"),
+        checkpoint("fork", "b", replays=("x", "y")),
+        checkpoint("c", "b", replays=("x",)),
+        checkpoint("d", "c", replays=("x", "y")),
+    )
+    kept = garbage.latest_only(log)
+    assert kept == [
+        log[1]._replace(is_hidden=True, channels={"x": seeds["x"]}),
+        log[2],
+        log[4]._replace(is_hidden=True),
+        log[5],
+    ]
+    assert garbage.latest_only(kept) == kept
+    assert garbage.latest_only([*kept, checkpoint("e", "d", number=9)])[0].id == "e"

@@ -1,0 +1,284 @@
+"""Each operation is interrupted, or overtaken by another, at every one of its requests."""
+
+import itertools
+from contextlib import suppress
+
+import pytest
+
+from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
+from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError, layout, paging, thread
+from tests.langgraph.harness import (
+    checkpoint_of,
+    contents,
+    intercept,
+    leftovers,
+    new_prefix,
+    on,
+    serving,
+    step,
+    stored_keys,
+    twin,
+)
+from tests.server.loopback import run
+
+WRITING = {"put", "delete", "put_many", "delete_many"}
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """Make a thread of a few checkpoints have pages, and values of several pieces."""
+    monkeypatch.setattr(paging, "FLUSH_BYTES", 100)
+    monkeypatch.setattr(layout, "PIECE_BYTES", 5000)
+
+
+class Died(Exception):
+    """The process has died."""
+
+
+def large(letter):
+    return letter * 9000
+
+
+async def prepared(client):
+    """Return a checkpointer whose thread "t" has pages, shared large values and a subgraph."""
+    saver = DynamoRaySaver(client, prefix=new_prefix())
+    await saver.aput(on(checkpoint_ns="sub"), checkpoint_of(x=1), {}, {})
+    await step(saver, metadata={"run_id": "first"}, kept=large("k"), changed=large("a"))
+    await step(saver, changed=large("b"))
+    return saver
+
+
+async def put_writes(saver):
+    if last := await saver.aget_tuple(on()):
+        await saver.aput_writes(last.config, [("x", large("w")), ("y", 1)], "task")
+
+
+OPERATIONS = {
+    "first put": lambda saver: step(saver, "u", changed=large("c")),
+    "put": lambda saver: step(saver, changed=large("c")),
+    "put_writes": put_writes,
+    "delete_thread": lambda saver: saver.adelete_thread("t"),
+    "prune": lambda saver: saver.aprune(["t"]),
+    "delete_for_runs": lambda saver: saver.adelete_for_runs(["first"]),
+    "copy_thread": lambda saver: saver.acopy_thread("t", "u"),
+}
+
+
+async def both_threads(saver):
+    return await contents(saver, "t"), await contents(saver, "u")
+
+
+async def outcome_of(client, *operations):
+    saver = await prepared(client)
+    for name in operations:
+        with suppress(ThreadConflictError):
+            await OPERATIONS[name](saver)
+    return await both_threads(saver)
+
+
+class Fault:
+    """Calls `strike` in place of a checkpointer's `index`th request of the given kinds."""
+
+    def __init__(self, saver, index, strike, kinds=None):
+        self.has_struck = False
+        counter = itertools.count()
+
+        async def hook(name, args, send):
+            if (kinds is None or name in kinds) and next(counter) == index:
+                self.has_struck = True
+                return await strike(name, args, send)
+            return await send()
+
+        intercept(saver, hook)
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_operation_that_dies_is_atomic_and_the_next_run_cleans_up(name, tmp_path):
+    """The process dies at a write, of which half arrives if it has several keys."""
+
+    async def die(request, args, send):
+        if request.endswith("_many") and len(args[0]) > 1:
+            half = list(args[0])[1::2]
+            await send({key: args[0][key] for key in half} if request == "put_many" else half)
+        raise Died
+
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            before, after = await outcome_of(client), await outcome_of(client, name)
+            assert before != after
+            left_something = False
+            for index in itertools.count():
+                saver = await prepared(client)
+                fault = Fault(dying := twin(saver), index, die, WRITING)
+                with suppress(Died):
+                    await OPERATIONS[name](dying)
+                assert await both_threads(saver) in (before, after), index
+                if not fault.has_struck:
+                    break
+                left_something |= bool(await leftovers(saver))
+                await step(saver, "u" if name in ("first put", "copy_thread") else "t", small=1)
+                assert await leftovers(saver) == [], index
+                await both_threads(saver)  # raises if a page or a value is missing
+            assert left_something
+            assert await leftovers(saver) == []
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("arrives", ["in time", "after the retry"])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path):
+    late = []
+
+    async def time_out(request, args, send):
+        if arrives == "in time":
+            await send()
+        else:
+            late.append(send)
+        raise OperationTimeoutError(2, 1, True)
+
+    async def deliver_late(request, args, send):
+        result = await send()
+        with suppress(ConditionFailedError):
+            while late:
+                await late.pop()()
+        return result
+
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            after = await outcome_of(client, name)
+            for index in itertools.count():
+                saver = await prepared(client)
+                fault = Fault(unlucky := twin(saver), index, time_out, WRITING)
+                intercept(unlucky, deliver_late)
+                await OPERATIONS[name](unlucky)
+                if not fault.has_struck:
+                    break
+                assert await both_threads(saver) == after, index
+                assert await leftovers(saver) == [], index
+            assert index > 1
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("slow", "fast"),
+    [
+        ("put", "prune"),
+        ("put", "delete_thread"),
+        ("put", "put_writes"),
+        ("prune", "put"),
+        ("prune", "delete_thread"),
+        ("delete_thread", "put"),
+        ("copy_thread", "prune"),
+        ("copy_thread", "first put"),
+    ],
+)
+def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast, tmp_path):
+    """The result is that of some order of the two, or of the fast one if the slow is refused."""
+
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            in_turn = [await outcome_of(client, slow, fast), await outcome_of(client, fast, slow)]
+            alone = await outcome_of(client, fast)
+            for index in itertools.count():
+                saver = await prepared(client)
+
+                async def overtake(request, args, send, saver=saver):
+                    await OPERATIONS[fast](saver)
+                    return await send()
+
+                fault = Fault(overtaken := twin(saver), index, overtake)
+                try:
+                    await OPERATIONS[slow](overtaken)
+                    expected = in_turn
+                except ThreadConflictError:
+                    assert fast != "prune", "a prune must not disturb a run"
+                    expected = [alone]
+                if not fault.has_struck:
+                    break
+                assert await both_threads(saver) in expected, index
+                assert await leftovers(saver) == [], index
+
+    run(scenario())
+
+
+def test_pieces_that_a_paused_run_writes_before_it_dies_are_removed_later(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            saver = await prepared(client)
+
+            async def pause_and_die(request, args, send):
+                if not any(b"/value/" in key for key in args[0]):
+                    return await send()
+                await step(saver, small=1)
+                await send()
+                raise Died
+
+            paused = twin(saver)
+            intercept(
+                paused, lambda *call: pause_and_die(*call) if call[0] == "put_many" else call[2]()
+            )
+            with pytest.raises(Died):
+                await OPERATIONS["put"](paused)
+            assert await leftovers(saver)
+            await step(saver, small=2)
+            assert await leftovers(saver) == []
+            for number in range(3 * thread.WATCHED_EPOCHS):
+                await step(saver, small=number)
+            head = (await saver._threads.named("t").read()).head
+            assert len(head.ended) < 2 * thread.WATCHED_EPOCHS
+
+    run(scenario())
+
+
+def test_fork_from_a_checkpoint_that_is_pruned_meanwhile_is_refused(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            saver = await prepared(client)
+            old = await saver.aget_tuple((await saver.aget_tuple(on())).parent_config)
+            await saver.aprune(["t"])
+            fork = {**old.checkpoint, "id": checkpoint_of()["id"]}  # shares the large values
+            with pytest.raises(ThreadConflictError, match="no longer has the checkpoint"):
+                await saver.aput(old.config, fork, {}, {})
+            with pytest.raises(ThreadConflictError, match="no longer has the checkpoint"):
+                await saver.aget_delta_channel_history(config=old.config, channels=["x"])
+
+    run(scenario())
+
+
+def test_listing_that_is_overtaken_by_a_removal_returns_each_survivor_once(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            for index in itertools.count():
+                saver = await prepared(client)
+                before = await contents(saver)
+
+                async def remove(request, args, send, saver=saver):
+                    await OPERATIONS["delete_for_runs"](saver)
+                    return await send()
+
+                fault = Fault(reader := twin(saver), index, remove)
+                assert await contents(reader) in (before, await contents(saver)), index
+                if not fault.has_struck:
+                    break
+
+    run(scenario())
+
+
+def test_run_continues_while_a_node_is_killed(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (cluster, client):
+            saver = await prepared(client)
+
+            async def kill(request, args, send):
+                await cluster.kill_node("n2")
+                return await send()
+
+            Fault(saver, 1, kill, WRITING)
+            await OPERATIONS["put"](saver)
+            assert (await contents(saver))[0][0] == {"kept": large("k"), "changed": large("c")}
+            await saver.adelete_thread("t")
+            assert await stored_keys(saver) == []
+
+    run(scenario())
