@@ -53,7 +53,8 @@ def union_of_sets(siblings: Sequence[Sibling]) -> bytes:
     """Treat each sibling as a JSON list of items, and return their union as a sorted JSON list.
 
     Added items are never lost, but a removed item can reappear after a concurrent write (Dynamo
-    §4.4). Raises BadRequestError if a value is not a JSON list.
+    §4.4). For a set in which removed items stay removed, use `client.shared_set` instead. Raises
+    BadRequestError if a value is not a JSON list.
     """
     items: dict[str, object] = {}
     for sibling in siblings:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
+from dynamo_ray.client.crdt.contents import shared_contents
 from dynamo_ray.client.crdt.encoding import merged_payload
 from dynamo_ray.client.crdt.guard import check_plain
 from dynamo_ray.core.crdt.header import is_shared
@@ -22,12 +23,15 @@ from dynamo_ray.core.versions.version import (
     is_simple,
     never_expires,
 )
-from dynamo_ray.errors import ConflictError
+from dynamo_ray.errors import ConflictError, WrongTypeError
 from dynamo_ray.native import module
 from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes, resolver_of
 
 CONCURRENT = b""
 """The context for a put that adds a sibling and replaces nothing (rule put-modes)."""
+
+# What merging or decoding raises if a shared value is damaged. Includes WrongTypeError.
+_UNREADABLE = (ValueError, TypeError, IndexError, OverflowError)
 
 
 class Written(NamedTuple):
@@ -159,8 +163,9 @@ class Found(Kept):
         if len(values) > 1:
             if all(map(is_shared, values)):
                 return merged_payload(values)
+            siblings = folded(siblings)  # a resolver must not pick one change of a shared value
             if self._resolver is None:
-                raise ConflictError(values)
+                raise ConflictError(tuple(dict.fromkeys(one.value for one in siblings)))
             return self._resolver(siblings)
         return values[0] if values else None
 
@@ -190,6 +195,8 @@ class Found(Kept):
     def __repr__(self) -> str:
         values = self.values
         what = f"{len(values)} values" if len(values) > 1 else _shown(values)
+        if values and all(map(is_shared, values)):
+            what = "shared value"
         return f"Found({what}{', degraded' if self.degraded else ''})"
 
 
@@ -214,26 +221,52 @@ def left_ms(found: Found, now_ms: int) -> int:
     return left if 0 < left < lifetime_ms else max(1, lifetime_ms)
 
 
-def shown_at(state: bytes, now_ms: int) -> tuple[Sibling, ...]:
+def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 
-    The siblings of a shared set, dict or flag are merged into one value.
+    The siblings of a shared set, dict or flag are merged into one value; see `folded`.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
-        is_value = state[KIND_AT] == Kind.VALUE
-        return (Sibling(state[PAYLOAD_AT:], wall_ms),) if is_value else ()
+        if state[KIND_AT] != Kind.VALUE:
+            return ()
+        if not is_shared(value := state[PAYLOAD_AT:]):
+            return (Sibling(value, wall_ms),)
     siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
-    return folded(tuple({sibling.value: sibling for sibling in siblings}.values()))
+    return folded(tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes)
 
 
-def folded(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
-    """Return `siblings`, with those of a shared set, dict or flag merged into one."""
+def folded(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
+    """Return `siblings`, with those of a shared set, dict or flag merged into one, which is first.
+
+    The merged value is valid under any key. The siblings are returned unchanged if one of them is
+    damaged or has a newer format, or if the merged value would be longer than `max_bytes`.
+    """
     shared = [sibling for sibling in siblings if is_shared(sibling.value)]
-    if len(shared) < 2:
+    if not shared:
         return siblings
-    merged = Sibling(merged_payload(one.value for one in shared), max(x.wall_ms for x in shared))
+    try:
+        # Even a single sibling is rewritten, because a fold records details of its own key's clock.
+        value = merged_payload(one.value for one in shared)
+        shared_contents(value)
+    except _UNREADABLE:
+        return siblings
+    if max_bytes is not None and len(value) > max_bytes:
+        return siblings
+    merged = Sibling(value, max(one.wall_ms for one in shared))
     return (merged, *(sibling for sibling in siblings if not is_shared(sibling.value)))
+
+
+def contents_of(value: bytes) -> Any:
+    """Return `shared_contents(value)`, but raise only WrongTypeError, whatever the damage is."""
+    try:
+        return shared_contents(value)
+    except WrongTypeError:
+        raise
+    except _UNREADABLE:
+        raise WrongTypeError(
+            "the key's shared value is damaged; restore it from a backup, or delete the key"
+        ) from None
 
 
 def _shown(values: Sequence[bytes]) -> str:

@@ -22,7 +22,7 @@ from dynamo_ray.client.bulk_write import (
     WriteOptions,
     write_all,
 )
-from dynamo_ray.client.results import shown_at
+from dynamo_ray.client.results import contents_of, shown_at
 from dynamo_ray.client.rows import (
     Key,
     bool_of,
@@ -42,6 +42,7 @@ from dynamo_ray.cluster.connecting import (
     with_address,
 )
 from dynamo_ray.codecs import codec as codec_named
+from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,
@@ -64,6 +65,10 @@ class Reading:
     siblings: str | Resolver
     codec: str | None
     prefix: bytes = b""
+
+    @property
+    def decodes(self) -> bool:
+        return self.codec not in (None, "bytes")
 
     @property
     def schema(self) -> pa.Schema | None:
@@ -103,6 +108,10 @@ def read_dataset(
     the read began, even if nodes fail or join. If too few nodes answer to guarantee that,
     UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
     Errors from a codec or resolver name the key. Needs `pip install 'dynamo-ray[data]'`.
+
+    A shared set, dict or flag is one encoded value, which `write_dataset` can copy. Any codec but
+    "bytes" decodes it into a frozenset, dict or bool. If it is damaged or has a newer format, its
+    siblings stay bytes, and each gets a row of its own unless `siblings` is "list".
     """
     if siblings not in (ERROR, LIST) and not callable(siblings):
         raise BadRequestError(
@@ -279,26 +288,47 @@ async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa
         async with open_reader(client.session, credentials_of(read.way.token or "")) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
-            size = 0
+            size, has_shared = 0, False
             for partition in partitions:
                 async for rows in reader.states(partition, read.prefix):
                     now_ms = time.time_ns() // 1_000_000
                     for key, state in zip(rows.keys, rows.states, strict=True):
-                        if siblings := shown_at(state, now_ms):
+                        if not (siblings := shown_at(state, now_ms)):
+                            continue
+                        shared = sum(is_shared(one.value) for one in siblings)
+                        for value in _values(read, key, siblings, shared):
                             keys.append(key)
-                            values.append(_value(read, key, siblings))
-                            size += len(key) + sum(len(one.value) for one in siblings)
+                            values.append(value)
+                        size += len(key) + sum(len(one.value) for one in siblings)
+                        has_shared |= shared > 0
                     if len(keys) >= TABLE_ROWS or size >= TABLE_BYTES:
-                        yield _table(read, keys, values)
-                        keys, values, size = [], [], 0
+                        yield _table(read, keys, values, has_shared)
+                        keys, values, size, has_shared = [], [], 0, False
             if keys:
-                yield _table(read, keys, values)
+                yield _table(read, keys, values, has_shared)
     finally:
         await client.close(0)
 
 
+def _values(read: Reading, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
+    """Return the `value` of each row of a key. `shared` of its `siblings` are shared values."""
+    if shared > 1:  # they could not be folded, and a resolver would drop some of their changes
+        stored = [one.value for one in siblings]
+        return [stored] if read.siblings == LIST else stored
+    return [_value(read, key, siblings)]
+
+
+def _decoded(codec: str, value: Any) -> Any:
+    if not (isinstance(value, bytes) and is_shared(value)):
+        return codec_named(codec).decode(value)
+    try:
+        return contents_of(value)
+    except WrongTypeError:
+        return value
+
+
 def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
-    decode: Any = codec_named(read.codec).decode if read.codec is not None else bytes
+    decode: Any = partial(_decoded, read.codec) if read.codec and read.decodes else bytes
     try:
         if read.siblings == LIST:
             return [decode(one.value) for one in siblings]
@@ -307,7 +337,7 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
         if callable(read.siblings):
             merged: Any = read.siblings(siblings)
             # Some codecs, such as JSON, can also decode text.
-            is_text = read.codec and isinstance(merged, str)
+            is_text = read.decodes and isinstance(merged, str)
             return decode(merged if is_text else resolved_bytes(merged))
         raise ConflictError([one.value for one in siblings], key)
     except ConflictError as error:
@@ -317,22 +347,33 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
         raise
 
 
-def _table(read: Reading, keys: list[bytes], values: list[Any]) -> pa.Table:
+def _table(read: Reading, keys: list[bytes], values: list[Any], has_shared: bool) -> pa.Table:
     if read.schema is not None:
         return pa.table([pa.array(keys, pa.binary()), values], schema=read.schema)
+    if has_shared and read.decodes:
+        # No Arrow type fits sets, dicts and flags beside each other, or beside plain values.
+        from dynamo_ray.actors.object_column import object_column
+
+        return pa.table({"key": pa.array(keys, pa.binary()), "value": object_column(values)})
     return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
 
 
 def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
     key_column, value_column = writing.columns
     encode = codec_named(writing.codec).encode if writing.codec is not None else value_bytes
+    previous = None
     for table in given:
         # Blocks can have different schemas, so each one is checked.
         problem = _missing_column("row", table.column_names, writing.columns)
         for batch in table.to_batches(TABLE_ROWS):
             keys, values = _cells(batch, key_column), _cells(batch, value_column)
             for key, value in zip(keys, values, strict=True):
-                yield _item(key, value, encode, problem)
+                item = _item(key, value, encode, problem)
+                if isinstance(item, Item) and is_shared(item.value):
+                    # These rows may be siblings that `read_dataset` could not fold.
+                    item = item._replace(beside=key == previous or not _is_readable(item.value))
+                previous = key
+                yield item
 
 
 def _cells(batch: pa.RecordBatch, column: str) -> list[Any]:
@@ -359,3 +400,11 @@ def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) ->
         return Item(coded, encode(value))
     except DynamoError as error:
         return Failure(coded, error)
+
+
+def _is_readable(shared: bytes) -> bool:
+    try:
+        contents_of(shared)
+    except WrongTypeError:
+        return False
+    return True

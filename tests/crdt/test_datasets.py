@@ -1,0 +1,134 @@
+"""Tests of shared values in datasets, and of how reads fold their siblings."""
+
+from __future__ import annotations
+
+import pyarrow as pa
+import pytest
+
+from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_contents
+from dynamo_ray.client.bulk_write import WriteOptions
+from dynamo_ray.client.crdt.encoding import decode
+from dynamo_ray.cluster.connecting import Way
+from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
+from dynamo_ray.cluster.lifecycle import client_at
+from dynamo_ray.core.settings import Settings
+from tests.crdt.samples import UNREADABLE, unfolded_set
+from tests.server.loopback import Threaded
+
+SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
+CART = frozenset({"bread", "milk", "tea"})
+CONTENTS = {b"cart": CART, b"user": {"name": "Ada", "tags": {1, "a"}}, b"flag": True}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Threaded(tmp_path_factory.mktemp("datasets"), **SMALL) as threaded:
+        yield threaded
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with client_at(cluster.address, cluster.cluster.token, w=3) as client:
+        unfolded_set(client, "good/cart")
+        client.shared_dict("good/user").update(name="Ada", tags={1, "a"})
+        client.shared_flag("good/flag").set()
+        client.put("good/plain", b"7")
+        yield client
+
+
+def way(cluster):
+    return Way(address=",".join(cluster.address), token=cluster.cluster.token)
+
+
+def rows_of(cluster, prefix, siblings="error", codec=None):
+    found = tables(Reading(way(cluster), siblings, codec, prefix.encode()), range(4))
+    rows = [row for table in found for row in table.to_pylist()]
+    return [(row["key"][len(prefix) :], row["value"]) for row in rows]
+
+
+def write(cluster, prefix, rows):
+    table = pa.Table.from_pylist([{"k": prefix.encode() + key, "v": one} for key, one in rows])
+    tally = write_tables(Writing(way(cluster), ("k", "v"), None, WriteOptions(w=3)), [table])
+    assert (tally.objects, tally.refused) == (len(rows), 0)
+
+
+@pytest.mark.parametrize("codec", [None, "bytes"])
+@pytest.mark.parametrize("siblings", ["error", "list", last_write_wins])
+def test_shared_value_is_one_encoded_value(cluster, client, siblings, codec):
+    rows = rows_of(cluster, "good/", siblings, codec)
+    if siblings == "list":
+        rows = [(key, value) for key, (value,) in rows]
+    assert len(rows) == 4
+    assert {key: shared_contents(value) for key, value in rows} == CONTENTS | {b"plain": None}
+
+
+@pytest.mark.parametrize("codec, plain", [("json", 7), ("utf8", "7"), ("msgpack", ord("7"))])
+def test_codec_gives_the_contents_beside_plain_values(cluster, client, codec, plain):
+    wanted = CONTENTS | {b"plain": plain}
+    assert dict(rows_of(cluster, "good/", codec=codec)) == wanted
+    assert dict(rows_of(cluster, "good/", "list", codec)) == {k: [v] for k, v in wanted.items()}
+
+
+def test_written_rows_are_working_shared_values(cluster, client, tmp_path):
+    rows = rows_of(cluster, "good/")
+    client.shared_set("copy/cart").add("overwritten")
+    with (
+        Threaded(tmp_path, **SMALL) as other,
+        client_at(other.address, other.cluster.token) as elsewhere,
+    ):
+        for target, user, prefix in [(cluster, client, "copy/"), (other, elsewhere, "good/")]:
+            write(target, prefix, rows)
+            cart = user.shared_set(prefix + "cart")
+            cart.add("eggs")
+            cart.discard("milk")
+            assert cart.read() == {"bread", "eggs", "tea"}
+            assert user.shared_dict(prefix + "user").read() == CONTENTS[b"user"]
+    assert client.shared_set("good/cart").read() == CART
+
+
+def test_row_of_a_folded_value_says_nothing_about_its_keys_clock(cluster, client):
+    client.shared_set("folded").update("ab")
+    client.shared_set("folded").discard("a")
+    [stored] = client.get("folded").values
+    [(_, row)] = rows_of(cluster, "folded")
+    assert decode(stored).clock_writers and not decode(row).clock_writers
+
+
+@pytest.mark.parametrize("bad", UNREADABLE)
+def test_unreadable_value_is_passed_through_and_can_be_copied(cluster, client, bad):
+    unfolded_set(client, f"{bad}/several")
+    client.put(f"{bad}/several", UNREADABLE[bad], CONCURRENT)
+    client.put(f"{bad}/one", UNREADABLE[bad])
+    stored = client.get(f"{bad}/several").values
+    wanted = sorted([(b"one", UNREADABLE[bad]), *((b"several", one) for one in stored)])
+    for codec in (None, "json"):
+        for siblings in ("error", last_write_wins):
+            assert sorted(rows_of(cluster, f"{bad}/", siblings, codec)) == wanted
+        listed = dict(rows_of(cluster, f"{bad}/", "list", codec))
+        assert listed == {b"one": [UNREADABLE[bad]], b"several": list(stored)}
+
+    rows = [(b"", one) for one in stored if one != UNREADABLE[bad]]
+    write(cluster, f"copied/{bad}", rows)
+    write(cluster, f"copied/{bad}", [(b"", UNREADABLE[bad])])  # as if by another task
+    assert set(client.get(f"copied/{bad}").values) == set(stored)
+
+
+def test_resolver_gets_a_shared_value_whole_beside_a_plain_one(cluster, client):
+    client.put("mixed", b"plain")
+    client.shared_set("mixed").add("a")
+    client.shared_set("mixed").add("b")
+
+    def first(siblings):
+        assert [one.value for one in siblings[1:]] == [b"plain"]
+        return siblings[0].value
+
+    assert shared_contents(client.get("mixed").resolved(first)) == {"a", "b"}
+    assert rows_of(cluster, "mixed", first, "json") == [(b"", {"a", "b"})]
+    for read in (lambda: client.get("mixed").value, lambda: rows_of(cluster, "mixed")):
+        with pytest.raises(ConflictError) as conflict:
+            read()
+        assert len(conflict.value.siblings) == 2
+
+
+def test_repr_of_a_read_does_not_count_siblings_as_values(client):
+    assert repr(client.get("good/cart")) == "Found(shared value)"
