@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple, NoReturn, Protocol
@@ -328,7 +329,7 @@ async def dump(
 
     The dump contains every write made before it began. A key that changes during the dump appears
     with either its old or its new value. A key with several concurrent values gets one row per
-    value.
+    value. A shared set, dict or flag gets one row.
 
     By default, only ordinary keys are dumped, without their expiry times. With --exact, only exact
     keys are dumped, with their version numbers and expiry times.
@@ -408,8 +409,9 @@ async def _write_dump(
     is_prefix_scan = selection.exact and bool(
         selection.prefix
     )  # the total is unknown in a prefix scan
+    limits = connection.client.session.settings.limits
     to_rows: Callable[..., list[dict[str, Any]]] = (
-        _exact_dump_rows if selection.exact else _dump_rows
+        _exact_dump_rows if selection.exact else partial(_dump_rows, limits.value_bytes)
     )
     with closing(sink), render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
         if is_prefix_scan:
@@ -453,13 +455,14 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
         yield rows
 
 
-def _dump_rows(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
+def _dump_rows(value_bytes: int, page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
     from dynamo_ray.client.results import shown_at
 
     now_ms = time.time_ns() // 1_000_000
     rows = []
     for key, state in zip(page.keys, page.states, strict=True):
-        siblings = shown_at(state, now_ms)
+        # A shared value that has outgrown the limit keeps its siblings, or `load` would refuse it.
+        siblings = shown_at(state, now_ms, value_bytes)
         rows += [
             {
                 "key": key,

@@ -66,14 +66,32 @@ def _summary_as_json(summary: DirectorySummary) -> dict[str, Any]:
 
 def _counts(summary: DirectorySummary) -> dict[str, int]:
     counts = summary.counts
+    shared, unfolded = _count_shared(summary)
     return {
         "keys": counts.keys,
         "values": counts.values,
         "tombstones": counts.tombstones,
-        "siblings": counts.siblings,
+        "siblings": counts.siblings - unfolded,
+        "shared": shared,
         "expired": counts.expired,
         "bytes": counts.size,
     }
+
+
+def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
+    """Count the keys that hold only a shared value, and those of them with several siblings."""
+    from dynamo_ray.core.crdt.header import MAGIC, is_shared
+    from dynamo_ray.core.versions.version import Kind, decode
+
+    shared = unfolded = 0
+    for states in summary.examined.found.maps:
+        for _, state in states.items():
+            if MAGIC in state:
+                values = [one.payload for one in decode(state).versions if one.kind == Kind.VALUE]
+                if values and all(map(is_shared, values)):
+                    shared += 1
+                    unfolded += len(values) > 1
+    return shared, unfolded
 
 
 def _hints(summary: DirectorySummary) -> dict[str, int]:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import base64
 import binascii
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
 from . import exact as exactly
-from . import prefixes, render, scans
+from . import prefixes, render, scans, shared
 from .contents import read_value
 from .exits import CommandError, Exit, UsageError
 from .options import (
@@ -31,7 +30,7 @@ from .options import (
     option,
 )
 from .reach import connected
-from .scans import DEGRADED, found_as_json, sibling_as_json
+from .scans import DEGRADED, found_as_json
 from .trace import Output, tracing
 
 NO_KEY = "missing KEY; specify a key, or --prefix TEXT for all keys that begin with TEXT"
@@ -63,6 +62,7 @@ class GetOptions:
 class PutOptions:
     context: str | None = CONTEXT
     concurrent: bool = flag("Add the value as a sibling instead of replacing existing values.")
+    force: bool = flag("Write even if the key holds a shared set, dict or flag.")
     ttl: float | None = TTL
     w: int | None = W
     exact: bool = EXACT
@@ -76,6 +76,7 @@ class DeleteOptions:
         "Delete all keys that begin with TEXT, after showing how many there are.", metavar="TEXT"
     )
     context: str | None = CONTEXT
+    force: bool = flag("Delete the key even if it holds a shared set, dict or flag.")
     w: int | None = W
     if_version: int | None = IF_VERSION
 
@@ -90,8 +91,9 @@ async def get(
 ) -> None:
     """Print the value of KEY, byte for byte.
 
-    If the key has several concurrent values, lists them on stderr and exits with code 6. With
-    --prefix, prints one line per matching key: the key, a tab and the value.
+    A shared set, dict or flag is printed as one line of JSON. If the key has several concurrent
+    values, lists them on stderr and exits with code 6. With --prefix, prints one line per matching
+    key: the key, a tab and the value.
     """
     others = {"--read": reading.r, "--all": reading.every, "--strict": quorum.strict}
     is_exact = exactly.check_kind(exact, {}, others)
@@ -115,29 +117,36 @@ async def get(
                 elsewhere = await exactly.other_kind_advice(client, key, is_exact, quorum.timeout)
         if not is_exact and found.degraded:
             render.log(f"degraded: {DEGRADED}", "yellow")
-        if output.as_json:
-            shown = exactly.found_as_json if is_exact else found_as_json
-            render.show_json(shown(key_bytes(key), found) | traces.as_json())
+        siblings = [] if is_exact else shared.shown_siblings(found)
+        if problem := shared.problem_of(siblings):
+            render.log(f"note: {problem}", "yellow")
+        if output.as_json and is_exact:
+            render.show_json(exactly.found_as_json(key_bytes(key), found) | traces.as_json())
+        elif output.as_json:
+            render.show_json(found_as_json(key_bytes(key), found, siblings) | traces.as_json())
         elif reading.every:
-            for position, sibling in enumerate(found.siblings):
-                render.show_json({"sibling": position, **sibling_as_json(sibling)}, pretty=False)
+            for position, one in enumerate(siblings):
+                render.show_json({"sibling": position, **one.as_json()}, pretty=False)
         if not found.found:
             raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
-        values = [found.value] if is_exact else found.values
+        values = [found.value] if is_exact else shared.distinct_texts(siblings)
         if len(values) == 1 and not (output.as_json or reading.every):
-            _write_raw(values[0])
+            _write_raw(values[0] + b"\n" if siblings and siblings[0].type_name else values[0])
         elif len(values) > 1 and not reading.every:
-            _list_values(key, values)
+            _list_values(key, siblings)
 
 
-def _list_values(key: str, values: Sequence[bytes]) -> NoReturn:
-    for position, value in enumerate(values):
-        render.log(f"  {position}  {render.size(len(value)):>9}  {render.preview(value)}")
-    raise CommandError(
-        Exit.CONFLICT,
-        f"{render.quoted(key)} has {len(values)} concurrent values; print them with --all, or "
-        "replace them with `put --context`, using the context from `get --json`",
-    )
+def _list_values(key: str, siblings: list[shared.Shown]) -> NoReturn:
+    distinct = {one.sibling.value: one for one in siblings}
+    for position, (value, one) in enumerate(distinct.items()):
+        label = f"shared {one.type_name} " if one.type_name else ""
+        render.log(f"  {position}  {render.size(len(value)):>9}  {label}{render.preview(one.text)}")
+    message = f"{render.quoted(key)} has {len(distinct)} concurrent values; print them with --all"
+    if shared.is_conflict(siblings):
+        force = " --force" if any(one.is_shared for one in siblings) else ""
+        message += f", or replace them with `put{force} --context`, using the context from"
+        message += " `get --json`"
+    raise CommandError(Exit.CONFLICT, message)
 
 
 def _write_raw(value: bytes) -> None:
@@ -163,13 +172,16 @@ async def put(
 
     Without --context, the new value replaces all current values. A write to an exact key (--exact)
     can be conditional. If the condition fails, nothing changes and the exit code is 10.
+
+    A key that holds a shared set, dict or flag is left unchanged (exit code 8), unless you add
+    --force.
     """
     if (value is None) == (file is None):
         raise UsageError("specify exactly one of VALUE, - (standard input) or -f FILE")
     conditions = {"--if-absent": writing.if_absent, "--if-version": writing.if_version}
     options: dict[str, Any]
     others: dict[str, Any] = {"--context": writing.context, "--concurrent": writing.concurrent}
-    others |= {"--write": writing.w, "--strict": quorum.strict}
+    others |= {"--write": writing.w, "--strict": quorum.strict, "--force": writing.force}
     is_exact = exactly.check_kind(writing.exact, conditions, others)
     if writing.if_absent and writing.if_version is not None:
         raise UsageError("--if-absent and --if-version are mutually exclusive; pass only one")
@@ -184,6 +196,8 @@ async def put(
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             data = await read_value(value, file, client)
+            if not (is_exact or writing.force):
+                await shared.check_plain_write(client, key, data, quorum.timeout)
             space: Any = client.with_options(trace=traces.callback)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).put(
@@ -207,13 +221,18 @@ async def delete(
 
     With --exact --if-version N, delete the key only if its version is N. With --prefix, count the
     keys that begin with TEXT, ask for confirmation, and delete them all.
+
+    A single KEY that holds a shared set, dict or flag is left unchanged (exit code 8), unless you
+    add --force.
     """
     options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version
     others = {"--context": context, "--write": w, "--strict": quorum.strict}
+    others |= {"--force": deleting.force}
     is_exact = exactly.check_kind(exact, {"--if-version": if_version}, others)
     if deleting.prefix is not None:
         single_key = {"a KEY": key, "--context": context, "--if-version": if_version}
+        single_key |= {"--force": deleting.force or None}
         wrong = [name for name, value in single_key.items() if value is not None]
         if wrong or output.trace:
             raise UsageError(
@@ -234,7 +253,12 @@ async def delete(
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             is_shown, message = not output.as_json, ""
-            was_there = is_shown and await exactly.has_value(client, key, is_exact, quorum.timeout)
+            if is_exact or deleting.force:
+                was_there = is_shown and await exactly.has_value(
+                    client, key, is_exact, quorum.timeout
+                )
+            else:
+                was_there = await shared.check_plain_write(client, key, None, quorum.timeout)
             space: Any = client.with_options(trace=traces.callback)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).delete(

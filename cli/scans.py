@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from . import exact as exactly
-from . import prefixes, render
+from . import prefixes, render, shared
 from .exits import CommandError, Exit
 from .options import Quorum, Target, key_bytes
 from .reach import connected
@@ -31,6 +31,7 @@ async def get(
     options = {} if exact else {"r": reading.r}
     is_empty, is_degraded, ambiguous = True, False, 0
     conflicts: list[bytes] = []
+    unreadable: dict[bytes, str] = {}
     async with connected(target) as connection:
         client = connection.client.with_options(strict=quorum.strict)
         space: Any = client.exact if exact else client
@@ -39,20 +40,32 @@ async def get(
                 key_bytes(prefix), timeout_s=quorum.timeout, **options
             ):
                 is_empty = False
-                values = [found.value] if exact else found.values
+                siblings = [] if exact else shared.shown_siblings(found)
+                values = [found.value] if exact else shared.distinct_texts(siblings)
                 is_degraded |= not exact and found.degraded
-                if len(values) > 1 and not every:
+                if problem := shared.problem_of(siblings):
+                    unreadable[key] = problem
+                is_conflict = shared.is_conflict(siblings) and not every
+                if is_conflict:
                     conflicts.append(key)
-                if as_json:
-                    shown = exactly.found_as_json if exact else found_as_json
-                    render.show_json(shown(key, found), pretty=False)
-                elif len(values) == 1 or every:
+                if as_json and exact:
+                    render.show_json(exactly.found_as_json(key, found), pretty=False)
+                elif as_json:
+                    render.show_json(found_as_json(key, found, siblings), pretty=False)
+                elif not is_conflict:
                     ambiguous += _show(key, values)
     if is_degraded:
         render.log(f"degraded: of some keys {DEGRADED}", "yellow")
     if ambiguous:
         message = f"note: values with several lines, or keys with a tab ({ambiguous:,})"
         render.log(f"{message}; --json keeps them apart", "yellow")
+    if unreadable:
+        key, problem = next(iter(unreadable.items()))
+        render.log(
+            f"note: {len(unreadable):,} shared value(s) are printed as stored, for example "
+            f"{render.preview(key)!r}: {problem}",
+            "yellow",
+        )
     if is_empty:
         raise CommandError(Exit.NOT_FOUND, prefixes.no_keys_text(prefix, exact))
     if conflicts:
@@ -75,15 +88,11 @@ def _show(key: bytes, values: Sequence[bytes]) -> int:
     return sum(b"\n" in key + value or b"\t" in key for value in values)
 
 
-def found_as_json(key: bytes, found: Found) -> dict[str, Any]:
+def found_as_json(key: bytes, found: Found, siblings: list[shared.Shown]) -> dict[str, Any]:
     return {
         **render.named("key", key),
         "found": found.found,
-        "values": [sibling_as_json(sibling) for sibling in found.siblings],
+        "values": [one.as_json() for one in siblings],
         "context": base64.b64encode(found.context).decode(),
         "degraded": found.degraded,
     }
-
-
-def sibling_as_json(sibling: Any) -> dict[str, Any]:
-    return {**render.as_text(sibling.value), "wall_ms": sibling.wall_ms}
