@@ -58,7 +58,8 @@ def demo(
         raise CommandError(
             Exit.FAILED,
             "the demo failed one of its checks (no failed requests, no lost writes, the killed "
-            "node recovers, siblings merge); the results above show which",
+            "node recovers, a removed item stays removed, siblings merge); the results above show "
+            "which",
         )
 
 
@@ -189,7 +190,11 @@ def _show(measures: Measurements) -> None:
         ),
         ("hints", f"{found.most_hints:,} at most; home {found.hints_home_s:.1f} s after the kill"),
         ("recovery", f"{found.recovery_s:.1f} s from the kill until the node served again"),
-        ("siblings", f"{found.siblings} concurrent carts, merged to {found.merged_items} items"),
+        (
+            "shared set",
+            f"{', '.join(found.cart) or 'empty'}  (eggs were removed while a node was dead)",
+        ),
+        ("siblings", f"{found.siblings} concurrent lists, merged to {found.merged_items} items"),
         (
             "load",
             f"{found.bytes / max(found.load_s, 1e-3) / 1e6:,.1f} MB/s, "

@@ -12,7 +12,8 @@ import os
 import random
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -23,10 +24,12 @@ from dynamo_ray.client.bulk_write import Refusal
 from . import render
 from .inputs import FolderSource
 from .items import SizeLimits
+from .status import WHERE
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
+    from dynamo_ray.client.crdt.async_types import AsyncSharedSet
 
 SKIPPED = frozenset({"site-packages", "dist-packages"})
 KILL_AT = 1 / 3
@@ -35,7 +38,9 @@ READ_KEYS = 64
 POLL_S = 0.15
 MAX_RECOVERY_S = 60.0
 TIMEOUT_S = 5.0
-CART = "cart:14075"
+FIRST_CART, CART_CHOICES = 14075, 64
+CART_AT_END = ["bread", "milk"]
+WISHES = "wishes:14075"
 
 
 @dataclass(slots=True)
@@ -53,6 +58,7 @@ class Measurements:
     hints_home_s: float = -1.0
     most_hints: int = 0
     recovery: dict[str, Any] = field(default_factory=dict)
+    cart: list[str] = field(default_factory=list)  # the shared set, once the killed node is back
     siblings: int = 0
     merged_items: int = 0
     start_s: float = 0.0
@@ -64,7 +70,7 @@ class Measurements:
     @property
     def ok(self) -> bool:
         came_back = self.recovery_s >= 0 and self.hints_home_s >= 0
-        merged = self.siblings == 2 and self.merged_items == 3
+        merged = self.siblings == 2 and self.merged_items == 3 and self.cart == CART_AT_END
         return (
             self.objects > 0 and not self.failed_requests and not self.lost and came_back and merged
         )
@@ -96,6 +102,7 @@ class DemoScript:
         self._sums: dict[bytes, bytes] = {}
         self._refused = ""
         self._killed_at = 0.0
+        self._cart_key = ""
         self._recovered = asyncio.Event()
         self.measures = Measurements()
 
@@ -106,7 +113,8 @@ class DemoScript:
             watcher = await self._load(client)
             await self._recover(watcher)
             await self._compare(client)
-            await self._shop(client)
+            await self._read_cart(client)
+            await self._resolve_conflict(client)
         finally:
             if watcher is not None:
                 watcher.cancel()
@@ -125,7 +133,7 @@ class DemoScript:
             progress.at(source.done, f"{found.objects:,} objects, {render.size(found.bytes)}")
             if watcher is None and source.done >= source.total * KILL_AT:
                 progress.clear()
-                watcher = await self._kill_one()
+                watcher = await self._kill_one(client)
         progress.clear()
         self.measures.load_s = round(time.monotonic() - started, 3)
         self._narrator.log(
@@ -136,7 +144,7 @@ class DemoScript:
         if self._refused:
             others = f" and {count - 1} more" if (count := self.measures.refused) > 1 else ""
             self._narrator.log(f"refused {self._refused}{others}: not read, or over the limits")
-        return watcher or await self._kill_one()
+        return watcher or await self._kill_one(client)
 
     def _batches(self, source: FolderSource) -> Iterator[dict[bytes, bytes]]:
         batch: dict[bytes, bytes] = {}
@@ -161,7 +169,7 @@ class DemoScript:
             await client.put_many(batch)
         except BatchError as error:
             written = error.results
-            self._record_failures(error)
+            self._record_failures(error.failures)
         pause = time.monotonic() - started
         self.measures.longest_pause_s = max(self.measures.longest_pause_s, round(pause, 4))
         self.measures.requests += len(batch)
@@ -169,18 +177,80 @@ class DemoScript:
         self.measures.bytes += sum(len(batch[key]) for key in written)
         self._sums.update((key, sha256(batch[key]).digest()) for key in written)
 
-    def _record_failures(self, error: Any) -> None:
-        self.measures.failed_requests += len(error.failures)
-        kept = [f"{key!r}: {why}" for key, why in error.failures.items()]
+    def _record_failures(self, failures: Mapping[Any, Exception]) -> None:
+        self.measures.failed_requests += len(failures)
+        kept = [f"{key!r}: {why}" for key, why in failures.items()]
         self.measures.failures += kept[: max(0, 10 - len(self.measures.failures))]
 
-    async def _kill_one(self) -> asyncio.Task[None]:
+    async def _kill_one(self, client: AsyncClient) -> asyncio.Task[None]:
         victim = self._random.choice([node for node in (await self._status()).nodes if node.pid])
+        await self._fill_cart(client, victim.name)
         os.kill(victim.pid, signal.SIGKILL)
         self._killed_at = time.monotonic()
         self.measures.killed = victim.name
         self._narrator.step(f"kill -9 {victim.pid}: {victim.name} is dead; the writer goes on")
-        return asyncio.create_task(self._watch(victim))
+        return asyncio.create_task(self._while_away(client, victim))
+
+    async def _while_away(self, client: AsyncClient, victim: NodeStatus) -> None:
+        await asyncio.gather(self._change_cart(client, victim.name), self._watch(victim))
+
+    async def _fill_cart(self, client: AsyncClient, owner: str) -> None:
+        """Put milk and eggs into a shared set, on all its owners, one of which is `owner`."""
+        for number in range(FIRST_CART, FIRST_CART + CART_CHOICES):
+            self._cart_key = f"cart:{number}"
+            [place] = await client.ask(WHERE, [self._cart_key.encode()])
+            if owner in place["owners"]:
+                break
+        cart = self._cart(client, w=client.session.settings.n)
+        with self._counted():
+            await cart.update(["milk", "eggs"])
+            self._narrator.step(
+                f"the shared set {self._cart_key} has eggs and milk, also on {owner}"
+            )
+
+    async def _change_cart(self, client: AsyncClient, away: str) -> None:
+        cart = self._cart(client)
+
+        async def change(call: Awaitable[None]) -> None:
+            with self._counted():
+                await call
+
+        await asyncio.gather(change(cart.add("bread")), change(cart.discard("eggs")))
+        self._narrator.step(
+            f"without {away}, one writer added bread while another removed the eggs"
+        )
+
+    async def _read_cart(self, client: AsyncClient) -> None:
+        from dynamo_ray.errors import UnavailableError
+
+        cart = self._cart(client, r=client.session.settings.n, strict=True)
+        # A coordinator may still suspect the restarted node, and this read must include it.
+        for _ in range(round(TIMEOUT_S / POLL_S)):
+            with suppress(UnavailableError):
+                await cart.read()
+                break
+            await asyncio.sleep(POLL_S)
+        with self._counted():
+            self.measures.cart = sorted(await cart.read())
+            verdict = "came back" if "eggs" in self.measures.cart else "stayed removed"
+            self._narrator.step(
+                f"read from all its owners, {self.measures.killed} too, the cart is "
+                f"{json.dumps(self.measures.cart)}: the eggs {verdict}"
+            )
+
+    def _cart(self, client: AsyncClient, **options: Any) -> AsyncSharedSet:
+        return client.with_options(**options).shared_set(self._cart_key)
+
+    @contextmanager
+    def _counted(self) -> Iterator[None]:
+        """Count the block's call on the cart as a request, and record it if it fails."""
+        from dynamo_ray.errors import DynamoError
+
+        self.measures.requests += 1
+        try:
+            yield
+        except DynamoError as error:
+            self._record_failures({self._cart_key: error})
 
     async def _watch(self, victim: NodeStatus) -> None:
         """Measure how long the killed node takes to be suspected, restart and receive its hints."""
@@ -230,15 +300,10 @@ class DemoScript:
             await client.close(0)
 
     async def _recover(self, watcher: asyncio.Task[None]) -> None:
-        waiting = asyncio.create_task(self._recovered.wait())
-        await asyncio.wait(
-            {waiting, watcher}, timeout=MAX_RECOVERY_S, return_when=asyncio.FIRST_COMPLETED
-        )
-        waiting.cancel()
-        if self._recovered.is_set():
-            return
+        await asyncio.wait({watcher}, timeout=MAX_RECOVERY_S)
         if watcher.done():
             watcher.result()
+            return
         self._narrator.log(f"{self.measures.killed} did not come back in {MAX_RECOVERY_S:.0f} s")
 
     async def _compare(self, client: AsyncClient) -> None:
@@ -263,32 +328,32 @@ class DemoScript:
         try:
             found: Any = await client.get_many(keys)
         except BatchError as error:
-            self._record_failures(error)
+            self._record_failures(error.failures)
             found = error.results
         for key in keys:
             values = found[key].values if key in found else ()
             if [sha256(value).digest() for value in values] != [self._sums[key]]:
                 self.measures.lost += 1
 
-    async def _shop(self, client: AsyncClient) -> None:
+    async def _resolve_conflict(self, client: AsyncClient) -> None:
         from dynamo_ray.resolvers import union_of_sets
 
         other = await self._connect()
         try:
-            await client.put(CART, _cart("book"))
-            mine, theirs = await client.get(CART), await other.get(CART)
+            await client.put(WISHES, _as_list("book"))
+            mine, theirs = await client.get(WISHES), await other.get(WISHES)
             await asyncio.gather(
-                client.put(CART, _cart("book", "lamp"), mine.context),
-                other.put(CART, _cart("book", "chair"), theirs.context),
+                client.put(WISHES, _as_list("book", "lamp"), mine.context),
+                other.put(WISHES, _as_list("book", "chair"), theirs.context),
             )
-            found = await client.get(CART)
+            found = await client.get(WISHES)
         finally:
             await other.close(0)
         self.measures.siblings = len(found.values)
         both = " and ".join(value.decode() for value in found.values)
-        self._narrator.step(f"two writers changed one cart at once; both survive: {both}")
-        await client.update(CART, lambda value: value, resolver=union_of_sets)
-        merged = (await client.get(CART)).value or b"[]"
+        self._narrator.step(f"two writers replaced one plain value at once; both survive: {both}")
+        await client.update(WISHES, lambda value: value, resolver=union_of_sets)
+        merged = (await client.get(WISHES)).value or b"[]"
         self.measures.merged_items = len(json.loads(merged))
         self._narrator.step(f"a resolver merged them: {merged.decode()}")
 
@@ -298,5 +363,5 @@ class DemoScript:
         return await connect_async(address=self._addresses, token=self._token, timeout_s=TIMEOUT_S)
 
 
-def _cart(*items: str) -> bytes:
+def _as_list(*items: str) -> bytes:
     return json.dumps(list(items)).encode()

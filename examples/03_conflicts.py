@@ -1,4 +1,4 @@
-"""Resolve a conflict: two clients change one cart concurrently, and a resolver merges the results.
+"""Merge concurrent changes of a cart: first with a shared set, then with a resolver of your own.
 
     python examples/03_conflicts.py
 
@@ -10,9 +10,10 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import dynamo_ray
-from dynamo_ray import Sibling
+from dynamo_ray import Client, Sibling
 
 
 def most_of_each(siblings: Sequence[Sibling]) -> bytes:
@@ -31,27 +32,44 @@ def main() -> None:
         cluster.connect() as phone,
         cluster.connect() as laptop,
     ):
-        phone.put("cart", b'{"book": 1}')
+        with_a_shared_set(phone, laptop)
+        with_a_resolver(phone, laptop)
 
-        # Both clients have read the same cart, and each writes its own change.
-        on_phone, on_laptop = phone.get("cart"), laptop.get("cart")
-        phone.put("cart", b'{"book": 1, "lamp": 1}', context=on_phone.context)
-        laptop.put("cart", b'{"book": 2, "chair": 1}', context=on_laptop.context)
 
-        found = phone.get("cart")
-        print("both survive:", *found.values)
-        try:
-            print(found.value)
-        except dynamo_ray.ConflictError as error:
-            print("conflict    :", error)
+def with_a_shared_set(phone: Client, laptop: Client) -> None:
+    """Change a shared set from two threads at once. It needs no contexts and no resolver."""
+    on_phone, on_laptop = phone.shared_set("cart:1"), laptop.shared_set("cart:1")
+    on_phone.update(["milk", "eggs"])
+    with ThreadPoolExecutor() as threads:
+        changes = [threads.submit(on_phone.add, "bread"), threads.submit(on_laptop.discard, "eggs")]
+    for change in changes:
+        change.result()
+    print("shared set  :", sorted(on_phone))
 
-        # `update` reads the key, resolves the conflict, applies the change and writes it back.
-        phone.update("cart", add_a_pen, resolver=most_of_each)
-        print("merged      :", laptop.get("cart").value)
 
-        # A client can also resolve conflicts in every read.
-        with cluster.connect(resolver=dynamo_ray.last_write_wins) as casual:
-            print("last write  :", casual.get("cart").value)
+def with_a_resolver(phone: Client, laptop: Client) -> None:
+    """Merge carts with quantities, for which the application has its own rule."""
+    phone.put("cart:2", b'{"book": 1}')
+
+    # Both clients have read the same cart, and each writes its own change.
+    on_phone, on_laptop = phone.get("cart:2"), laptop.get("cart:2")
+    phone.put("cart:2", b'{"book": 1, "lamp": 1}', context=on_phone.context)
+    laptop.put("cart:2", b'{"book": 2, "chair": 1}', context=on_laptop.context)
+
+    found = phone.get("cart:2")
+    print("both survive:", *found.values)
+    try:
+        print(found.value)
+    except dynamo_ray.ConflictError as error:
+        print("conflict    :", error)
+
+    # `update` reads the key, resolves the conflict, applies the change and writes it back.
+    phone.update("cart:2", add_a_pen, resolver=most_of_each)
+    print("merged      :", laptop.get("cart:2").value)
+
+    # A client can also resolve conflicts in every read.
+    casual = laptop.with_options(resolver=dynamo_ray.last_write_wins)
+    print("last write  :", casual.get("cart:2").value)
 
 
 def add_a_pen(cart: bytes | None) -> bytes:

@@ -21,11 +21,18 @@ from cli import demo as stage
 from cli.story import DemoScript, Measurements, Narrator
 from dynamo_ray.errors import BatchError, UnavailableError
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
+from tests.server.loopback import Loopback, run
 
 TREE = ROOT / "dynamo_ray"
 MARK = "DYNAMO_RAY_DEMO_TEST"
 GOOD = Measurements(
-    objects=3, siblings=2, merged_items=3, recovery_s=1.0, hints_home_s=1.5, killed="n2"
+    objects=3,
+    cart=["bread", "milk"],
+    siblings=2,
+    merged_items=3,
+    recovery_s=1.0,
+    hints_home_s=1.5,
+    killed="n2",
 )
 
 
@@ -67,6 +74,7 @@ def test_demo_kills_node_and_loses_no_write(tmp_path: Path) -> None:
     assert measured["recovery_s"] > 0 and measured["recovery"]["records"] > 0
     assert measured["most_hints"] > 0
     assert (measured["siblings"], measured["merged_items"]) == (2, 3)
+    assert measured["cart"] == ["bread", "milk"]
     assert running(mark) == [] and list(tmp_path.glob("dynamo-ray-demo-*")) == []
 
 
@@ -142,6 +150,8 @@ def test_signal_ends_demo_with_130_and_cannot_interrupt_cleanup(
         {"hints_home_s": -1.0},
         {"siblings": 1},
         {"merged_items": 2},
+        {"cart": ["bread", "eggs", "milk"]},
+        {"cart": ["milk"]},
     ],
 )
 def test_demo_succeeds_only_if_every_measure_is_good(wrong: dict[str, Any]) -> None:
@@ -166,6 +176,29 @@ def test_demo_with_lost_write_exits_1_and_counts_it(
 
 def test_demo_with_missing_tree_exits_2(dr: Command, tmp_path: Path) -> None:
     assert dr("demo", "--tree", str(tmp_path / "nowhere")).code == 2
+
+
+def test_demo_removes_an_item_while_an_owner_that_holds_it_is_away(tmp_path: Path) -> None:
+    story = DemoScript([], "", TREE, 1, Narrator(0.0))
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path) as cluster:
+            await cluster.settled()
+            client = await cluster.connect()
+            key = b"cart:14075"
+            away = next(name for name in cluster.nodes if name not in cluster.owners_of(key))
+            await story._fill_cart(client, away)
+            assert b"eggs" in cluster.states_of(story._cart_key.encode())[away]
+            await cluster.kill_node(away)
+            await story._change_cart(client, away)
+            await story._read_cart(client)  # fails, because it must include the killed node
+            assert (story.measures.cart, story.measures.failed_requests) == ([], 1)
+            await cluster.start_node(away, first_start=False)
+            await cluster.settled()
+            await story._read_cart(client)
+
+    run(scenario())
+    assert (story.measures.cart, story.measures.failed_requests) == (["bread", "milk"], 1)
 
 
 def test_demo_comparison_detects_lost_and_altered_writes() -> None:

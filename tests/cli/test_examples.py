@@ -29,4 +29,6 @@ def test_example_runs_and_prints_expected_output(
 ) -> None:
     """Each example runs on the shared Ray cluster. tests/test_docs.py covers starting Ray."""
     runpy.run_path(str(ROOT / "examples" / name), run_name="__main__")
-    assert PROMISED[name] in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert PROMISED[name] in printed
+    assert name != "03_conflicts.py" or "shared set  : ['bread', 'milk']" in printed
