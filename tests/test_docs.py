@@ -38,7 +38,8 @@ PAGES = {
     str(path.relative_to(ROOT)): path.read_text("utf-8")
     for path in (*sorted((ROOT / "docs").glob("*.md")), ROOT / "README.md", ROOT / "CHANGELOG.md")
 }
-README, GUIDE = PAGES["README.md"], PAGES["docs/guide.md"] + PAGES["docs/exact.md"]
+README = PAGES["README.md"]
+GUIDE = "".join(PAGES[f"docs/{page}.md"] for page in ("guide", "exact", "shared"))
 SETTINGS = PAGES["docs/settings.md"]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)

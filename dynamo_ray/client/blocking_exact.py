@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 from dynamo_ray.client.background import detach_call
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.exact import AsyncExactKeys, wait_limit_of
+from dynamo_ray.client.first_seen import prepare_call
 from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import Key, items_of, read_keys
@@ -119,6 +120,23 @@ class ExactKeys(BlockingMethods):
     @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Key, int], **options: Any) -> Any:
         return self._call_many("add_many", items_of(amounts, "add_many"), **options)
+
+    @documented_like(AsyncExactKeys.first_seen)
+    def first_seen(
+        self,
+        keys: Iterable[Key | int],
+        *,
+        name: Key = "default",
+        call_id: Key | None = None,
+        timeout_s: float | None = None,
+    ) -> list[bool]:
+        call = prepare_call(keys, name, call_id)
+        flags: list[bool] = self._run(lambda exact: exact._first_seen(call, timeout_s), timeout_s)
+        return flags
+
+    @wraps_async(AsyncExactKeys.forget_seen)
+    def forget_seen(self, name: Key = "default", **options: Any) -> Any:
+        return self._call("forget_seen", name, **options)
 
     @documented_like(AsyncExactKeys.keys)
     def keys(

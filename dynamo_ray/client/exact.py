@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple, Unpack, overload
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.exact_operations import ExactResult, ForgottenError, found_of
+from dynamo_ray.client.first_seen import Call, SeenSet, prepare_call
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
@@ -351,6 +352,48 @@ class AsyncExactKeys:
         return outcomes_of(valid, results, lambda some: map(sum_of, some), invalid | unusable)
 
     # ---- prefix queries
+
+    async def first_seen(
+        self,
+        keys: Iterable[Key | int],
+        *,
+        name: Key = "default",
+        call_id: Key | None = None,
+        timeout_s: float | None = None,
+    ) -> list[bool]:
+        """Add `keys` to the set `name`. Return, in order, whether this call was the first for each.
+
+        Of all calls that name a key, exactly one gets True, for the key's first occurrence. Keys
+        are str, bytes or int of any length. A Ray task that is run again gets True for the same
+        keys as its earlier run. So do all calls that pass the same `call_id`.
+
+        Raises the errors of `put`. A call that fails may have claimed some keys. If this client
+        repeats it with the same keys, it gets True for these too.
+        """
+        return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)
+
+    async def _first_seen(self, call: Call, timeout_s: float | None) -> list[bool]:
+        shared, in_flight, options = self._prepare(timeout_s)
+        if not call.digests:
+            return []
+        budget = TimeBudget.of(shared.traffic.overall_s(options.timeout_s))
+        call = shared.unfinished_claims.resume(call)
+        try:
+            with in_flight:
+                seen = SeenSet(self, shared.session, call.name, budget)
+                return await seen.first_seen(call, options.timeout_s)
+        except BaseException:
+            shared.unfinished_claims.remember(call)
+            raise
+
+    async def forget_seen(self, name: Key = "default", *, timeout_s: float | None = None) -> None:
+        """Empty a set of `first_seen`, and free its memory. `timeout_s` applies to each request.
+
+        Raises the errors of `put`. After an error, repeat the call.
+        """
+        shared, _, _ = self._prepare(timeout_s)
+        exact = AsyncExactKeys(lambda _: self._prepare(timeout_s))
+        await SeenSet(exact, shared.session, key_bytes(name), TimeBudget(None)).forget()
 
     def keys(
         self,

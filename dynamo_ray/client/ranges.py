@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import Any, Generic, TypedDict, TypeVar
 
 from dynamo_ray import runtime
-from dynamo_ray.client.channels import Channel
+from dynamo_ray.client.requesting import ask_channel
 from dynamo_ray.client.rows import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
+from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import (
@@ -25,7 +25,6 @@ from dynamo_ray.errors import (
     OverloadedError,
     UnavailableError,
 )
-from dynamo_ray.wire.errors import Failure
 
 T = TypeVar("T")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
@@ -34,7 +33,6 @@ KEYS_PER_PAGE = 1000
 FIRST_FETCH = 50
 FETCH_BYTES = 4 * 1024 * 1024  # approximate size of the values fetched per request
 PAGE_TIMEOUT_S = 10.0
-SILENCE_S = 0.5
 PAUSE_S = 0.1
 MIN_TIMEOUT_S = 0.01
 TOO_OLD = (
@@ -211,7 +209,7 @@ async def _page(
             left_s = ends_at - loop.time()
             if left_s <= MIN_TIMEOUT_S:
                 break
-            reply = await _ask(session, channel, request, left_s)
+            reply = await ask_channel(session, channel, request, left_s)
             if isinstance(reply, RangeDone):
                 if not reply.incomplete:
                     return reply
@@ -233,36 +231,6 @@ async def _page(
 
 def _incompleteness(page: RangeDone) -> tuple[int, int, int]:
     return page.incomplete, -page.received, -page.old
-
-
-async def _ask(
-    session: Session, channel: Channel, request: ClientRange, left_s: float
-) -> RangeDone | Refused | None:
-    loop = asyncio.get_running_loop()
-    ended: asyncio.Future[Any] = loop.create_future()
-
-    def on_reply(kind: int, fields: list[Any]) -> None:
-        if not ended.done():
-            try:
-                ended.set_result(from_fields(kind, fields))
-            except BadMessageError:
-                ended.set_result(None)
-
-    def on_failure(_: Failure) -> None:
-        if not ended.done():
-            ended.set_result(None)
-
-    fields = (channel.remote_expiry(int(left_s * 1000)), *to_fields(request))
-    channel.call(request.KIND, fields, on_reply, on_failure, left_s)
-    until = loop.time() + left_s
-    while not ended.done():
-        is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
-        await asyncio.wait({ended}, timeout=max(0.0, wait_s))
-        if not ended.done() and (loop.time() >= until or not is_alive()):
-            session.mark_silent(channel, is_alive)
-            return None
-    reply = ended.result()
-    return reply if isinstance(reply, RangeDone | Refused) else None
 
 
 def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -> DynamoError:

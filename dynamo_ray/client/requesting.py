@@ -17,6 +17,7 @@ from dynamo_ray.wire.errors import Failure
 GRACE_S = 0.25
 HEDGE_S = 0.2
 MIN_HEDGE_S = 0.05
+SILENCE_S = 0.5
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
 LATE_REPLY_S = 10.0
 TOO_LATE = Refused(Code.EXPIRED, "the request timed out before it could be sent to a coordinator")
@@ -56,6 +57,34 @@ def ask_local(
 
     pool.begun()
     here.ask(message, timeout_s, answered)
+
+
+async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float) -> Any:
+    """Send a request to one coordinator. Return its reply, or None if it fails or falls silent."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[Any] = loop.create_future()
+
+    def on_reply(kind: int, fields: list[Any]) -> None:
+        if not ended.done():
+            try:
+                ended.set_result(from_fields(kind, fields))
+            except BadMessageError:
+                ended.set_result(None)
+
+    def on_failure(_: Failure) -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    fields = (channel.remote_expiry(int(left_s * 1000)), *to_fields(request))
+    channel.call(request.KIND, fields, on_reply, on_failure, left_s)
+    until = loop.time() + left_s
+    while not ended.done():
+        is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
+        await asyncio.wait({ended}, timeout=max(0.0, wait_s))
+        if not ended.done() and (loop.time() >= until or not is_alive()):
+            pool.mark_silent(channel, is_alive)
+            return None
+    return ended.result()
 
 
 class Request:

@@ -12,6 +12,7 @@ from collections.abc import Hashable
 from weakref import WeakValueDictionary
 
 from dynamo_ray.client.exact_operations import ExactGets, ExactWrites
+from dynamo_ray.client.first_seen import Unfinished
 from dynamo_ray.client.operations import GetOperations, PutOperations
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.single_requests import SingleRequests
@@ -31,6 +32,7 @@ class SharedSession:
         self.exact_gets = ExactGets(self.traffic)
         self.single_requests = SingleRequests(self.traffic, self.puts, self.gets, self.exact_gets)
         self.turns = UpdateQueue(self.loop)
+        self.unfinished_claims = Unfinished()
         self.exact_writes = ExactWrites(self.traffic)
         self.exact_locks = UpdateQueue(self.loop)
         self.waits = SessionWaits(session, self.exact_gets)

@@ -55,6 +55,7 @@ class TracedSession(SharedSession):
         self.session, self.loop = shared.session, shared.loop
         session = cast("Session", _RecordingSession(shared.session, on_trace))
         self.traffic = traffic = FlowControl(session, shared.loop)
+        self.unfinished_claims = shared.unfinished_claims
         self.puts, self.gets = _Puts(traffic), _Gets(traffic)
         self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks

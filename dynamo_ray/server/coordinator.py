@@ -1,7 +1,7 @@
 """The coordinator's server, which connects core/coordination/ to clients and storage nodes.
 
-Its only state is the requests in flight. With client-driven coordination (Dynamo §6.4), the same
-class runs inside the client, listens on no port, and receives requests through `submit`.
+Its only state is the requests in flight and caches. With client-driven coordination (Dynamo §6.4),
+the same class runs inside the client, listens on no port, and receives requests through `submit`.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from dynamo_ray.core.membership.pool import (
     leave_record,
     refutation,
 )
+from dynamo_ray.core.messages.claims import ClientClaim
 from dynamo_ray.core.messages.encoding import (
     NEEDS_UPGRADE,
     NO_KEEP_EXPIRY,
@@ -53,6 +54,7 @@ from dynamo_ray.server.client_metrics import ClientMetrics
 from dynamo_ray.server.coordinator_fast_path import ClientFrames, fast_path_for
 from dynamo_ray.server.effects import EffectRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
+from dynamo_ray.server.first_seen import ClaimRequests
 from dynamo_ray.server.member import Member, reply_to, wall_ms
 from dynamo_ray.server.range_requests import RangeRequests
 from dynamo_ray.server.redis_port import RedisPort
@@ -80,6 +82,7 @@ class CoordinatorServer(Member):
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
         self.exact = EffectRunner(self, self.exact_requests)
+        self.claims = ClaimRequests(self.ask, settings)
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
         self.watches = WatchRunner(self)
@@ -173,6 +176,8 @@ class CoordinatorServer(Member):
         answer = self.answers.instrument(message, now, answer)
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
+        elif isinstance(message, ClientClaim):
+            self.claims.ask(message, expires, answer)
         else:
             self.start(message, expires, answer, client)
 
@@ -247,6 +252,7 @@ class CoordinatorServer(Member):
         self.exact.on_tick(now)
         self.watches.on_tick(now)
         self._features.on_tick()
+        self.claims.on_tick(now)
         if self.redis is not None:
             self.redis.server.on_tick(now)
 
@@ -297,6 +303,7 @@ class CoordinatorServer(Member):
             **(self.redis.server.metrics() if self.redis else {}),
             "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
+            "dynamo_first_seen_index_bytes": [[self.claims.cache.size]],
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
 

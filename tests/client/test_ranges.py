@@ -121,7 +121,7 @@ def test_best_incomplete_range_reply_is_used(
     async def answer(*_: Any) -> RangeDone:
         return next(replies, hurried)
 
-    monkeypatch.setattr(ranges, "_ask", answer)
+    monkeypatch.setattr(ranges, "ask_channel", answer)
     times = SimpleNamespace(times=SimpleNamespace(timeout_s=5.0))
     session: Any = SimpleNamespace(settings=times, ordered=lambda: [None])
     reading = ranges._page(session, ClientRange(b"", b"", 9), 0.5, takes_part)

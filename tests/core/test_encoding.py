@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.messages.claims import Claimed, ClientClaim
 from dynamo_ray.core.messages.encoding import _CLASSES, BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import (
     ClientExact,
@@ -82,6 +83,8 @@ EXACT = ClientExact(
     True,
 )
 MESSAGES: list[Any] = [
+    ClientClaim(b"log:", 3, bytes(24), bytes(32)),
+    Claimed(b"\0\1"),
     ClientPoll(ID, 1, True, [b"k"], [3], [], []),
     Poll(ID, 2, False, [], [], [b"k"], [0]),
     Notices([b"k"], [3], 200, False),

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.core.messages.claims import Claimed, ClientClaim
 from dynamo_ray.core.messages.exact import (
     LATER_KINDS,
     ClientExact,
@@ -120,6 +121,8 @@ _CLASSES: tuple[Any, ...] = (
     Forgotten,
     ClientExact,
     ExactDone,
+    ClientClaim,
+    Claimed,
     ClientTraced,
     Traced,
     Range,
@@ -132,7 +135,7 @@ _CLASSES: tuple[Any, ...] = (
 )
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
 CLIENT_KINDS = frozenset(
-    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll)
+    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll, ClientClaim)
 )
 _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 
@@ -280,7 +283,7 @@ def _with_failures(message: Any) -> Any:
         ) from error
 
 
-def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange | ClientPoll) -> None:
+def _check_client(message: Any) -> None:
     if isinstance(message, ClientPoll):
         _check_poll(message)
         return
@@ -289,6 +292,12 @@ def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange | C
         return
     if isinstance(message, ClientExact):
         _check_exact(message)
+        return
+    if isinstance(message, ClientClaim):
+        if not message.is_valid:
+            raise BadMessageError(
+                "the request of first_seen is malformed; fix the client that sent it"
+            )
         return
     if isinstance(message, ClientGet):
         columns: tuple[tuple[str, Any], ...] = (("keys", _BYTES),)

@@ -44,6 +44,7 @@ _OF_COORDINATORS = (
         COUNTER,
         "Outdated copies that were updated by read repair",
     ),
+    Family("dynamo_first_seen_index_bytes", GAUGE, "Size of the cached indexes of first_seen"),
     Family(
         "dynamo_speculative_mints_total",
         COUNTER,

@@ -1,0 +1,38 @@
+"""The sets that a coordinator keeps in memory. Any of them can be loaded again from its log."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+
+from dynamo_ray.core.first_seen.log import MAX_INDEX_BYTES, SeenLog
+
+IDLE_S = 600.0
+LOG_BYTES = 4000  # of a set, besides its index
+
+
+class LogCache:
+    def __init__(self, value_bytes: int) -> None:
+        self._value_bytes = value_bytes
+        self._logs: OrderedDict[Hashable, tuple[SeenLog, float]] = OrderedDict()
+
+    @property
+    def size(self) -> int:
+        """The bytes of all cached sets."""
+        return sum(LOG_BYTES + log.index.size for log, _ in self._logs.values())
+
+    def use(self, identity: Hashable, now: float) -> SeenLog:
+        log = self._logs.pop(identity)[0] if identity in self._logs else SeenLog(self._value_bytes)
+        self._logs[identity] = log, now
+        return log
+
+    def evict(self, now: float) -> None:
+        """Drop the sets that have been unused for long, and the oldest ones if memory is short."""
+        excess = self.size - MAX_INDEX_BYTES
+        # The latest set stays, even if it is full, because loading it takes minutes.
+        for left, (identity, (log, used)) in enumerate(list(self._logs.items()), -len(self._logs)):
+            if now < used + IDLE_S and (excess <= 0 or left == -1):
+                break
+            if log.is_idle:
+                excess -= LOG_BYTES + log.index.size
+                del self._logs[identity]

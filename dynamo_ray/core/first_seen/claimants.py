@@ -1,0 +1,34 @@
+"""The identity of a `first_seen` call, and the rule that decides which call gets a key.
+
+    task (8 bytes) · u32 attempt · process (4 bytes) · call (8 bytes)
+
+The attempt number and the process together identify one run of a task. A call outside a task has a
+task id of its own.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+TASK, ATTEMPT, RUN = slice(0, 8), slice(8, 12), slice(8, 16)
+PROCESS_BYTES, CALL_BYTES = 4, 8
+
+
+def claimant(task: bytes, attempt: int, process: bytes, call: bytes) -> bytes:
+    assert len(process) == PROCESS_BYTES and len(call) == CALL_BYTES
+    hashed = blake2b(task, digest_size=TASK.stop).digest()
+    return hashed + attempt.to_bytes(4, "big") + process + call
+
+
+def named_claimant(call_id: bytes) -> bytes:
+    """Return the claimant that all calls with this `call_id` share."""
+    return claimant(b"call:" + call_id, 0, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
+
+
+def takes_over(new: bytes, holder: bytes) -> bool:
+    """Return whether `new` belongs to a rerun of the task that holds a key, and so gets the key.
+
+    The rerun then holds the key, so that its later calls find it taken, however they are batched.
+    """
+    is_rerun = new[TASK] == holder[TASK] and new[RUN] != holder[RUN]
+    return is_rerun and new[ATTEMPT] >= holder[ATTEMPT]

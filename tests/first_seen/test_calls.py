@@ -1,0 +1,253 @@
+"""`exact.first_seen` and `exact.forget_seen` on real servers and clients, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+from collections import Counter
+from contextlib import suppress
+from types import SimpleNamespace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from dynamo_ray import BadRequestError, OperationTimeoutError, UnavailableError, WrongTypeError
+from dynamo_ray.client import first_seen
+from dynamo_ray.core.messages import encoding
+from dynamo_ray.core.messages.claims import ClientClaim
+from dynamo_ray.core.settings import settings_from
+from tests.server.loopback import Loopback, run
+
+
+def on_cluster(tmp_path, scenario, **limits):
+    async def main():
+        async with Loopback(tmp_path, 3, 2, settings_from({"limits": limits})) as cluster:
+            await scenario(cluster, (await cluster.connect()).exact)
+
+    run(main())
+
+
+def serving(cluster):
+    return [name for name, server in cluster.coordinators.items() if server.claims.cache.size]
+
+
+async def stored_keys(exact):
+    return [key async for key in exact.keys("dynamo-ray:first-seen:")]
+
+
+def test_first_occurrence_of_each_key_is_true_in_order(tmp_path):
+    async def scenario(cluster, exact):
+        assert await exact.first_seen([]) == []
+        assert await exact.first_seen(["a", "b", "a", b"b", 1, "1"]) == [1, 1, 0, 0, 1, 1]
+        assert await exact.first_seen(iter(["c", "a", "x" * 10**6])) == [True, False, True]
+        assert await exact.first_seen(["c", "a"]) == [False, False]
+        assert await exact.first_seen(["c"], name="another") == [True]
+        assert await exact.first_seen(np.array([1, 2])) == [False, True]
+        assert await exact.first_seen(pa.chunked_array([["a"], ["d"]])) == [False, True]
+        assert not (await exact.get("a")).found
+
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("keys", ["abc", 7, ["a", None], [1.0], [True], [("a",)]])
+def test_invalid_keys_are_refused_before_any_is_claimed(keys):
+    with pytest.raises(WrongTypeError):
+        first_seen.prepare_call(keys, "default", None)
+
+
+def test_calls_with_the_same_id_get_the_same_answer(tmp_path):
+    async def scenario(cluster, exact):
+        await exact.first_seen(["a"])
+        other = (await cluster.connect()).exact
+        for one in (exact, other):
+            assert await one.first_seen("a b b".split(), call_id="batch-1") == [0, 1, 0]
+        assert await other.first_seen(["b"], call_id="batch-2") == [False]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_large_call_is_split_and_all_clients_use_one_coordinator(tmp_path):
+    async def scenario(cluster, exact):
+        assert all(await exact.first_seen(range(0, 600, 2)))
+        for _ in range(3):
+            flags = await (await cluster.connect()).exact.first_seen(range(600), call_id="x")
+            assert flags == [bool(n % 2) for n in range(600)]
+        assert len(serving(cluster)) == 1
+
+    on_cluster(tmp_path, scenario, value_bytes=1000)
+
+
+def test_keys_stay_seen_after_all_members_were_killed(tmp_path):
+    async def scenario(cluster, exact):
+        for start in range(0, 100, 10):
+            await exact.first_seen(range(start, start + 10))
+        await cluster.kill_all()
+        await cluster.start_all()
+        flags = await (await cluster.connect()).exact.first_seen(range(110))
+        assert flags == [n >= 100 for n in range(110)]
+
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("how", ["times out", "is cancelled"])
+def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, monkeypatch, how):
+    async def lose_the_reply(*arguments):
+        await ask_channel(*arguments)
+        await asyncio.sleep(0.2)
+
+    async def scenario(cluster, exact):
+        with monkeypatch.context() as patch:
+            patch.setattr(first_seen, "ask_channel", lose_the_reply)
+            with pytest.raises(TimeoutError) as caught:
+                async with asyncio.timeout(0.5 if how == "is cancelled" else 1.5):
+                    await exact.first_seen(["a", "b"], timeout_s=1)
+        if how == "times out":
+            assert isinstance(caught.value, OperationTimeoutError) and caught.value.maybe_applied
+            assert "repeat the call with the same keys" in str(caught.value)
+        assert await exact.first_seen(["a"]) == [False]
+        assert await exact.first_seen(["a", "b"]) == [True, True]
+        assert await exact.first_seen(["a", "b"]) == [False, False]
+
+    ask_channel = first_seen.ask_channel
+    on_cluster(tmp_path, scenario)
+
+
+def test_forgotten_set_starts_empty_and_leaves_no_keys(tmp_path):
+    async def scenario(cluster, exact):
+        await exact.first_seen(["a"], name="kept")
+        kept = await stored_keys(exact)
+        for _ in range(2):
+            assert await exact.first_seen(["a"]) == [True]
+            assert await exact.first_seen(["a", "b"]) == [False, True]
+            await (await cluster.connect()).exact.forget_seen()
+            assert await stored_keys(exact) == kept
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_call_that_overlaps_forgetting_records_its_keys_in_the_new_set(tmp_path, monkeypatch):
+    async def scenario(cluster, exact):
+        async def forget_first(*arguments):
+            monkeypatch.undo()
+            await exact.forget_seen()
+            return await first_seen.ask_channel(*arguments)
+
+        await exact.first_seen(["a"])
+        monkeypatch.setattr(first_seen, "ask_channel", forget_first)
+        assert await exact.first_seen(["a", "b"]) == [True, True]
+        assert await exact.first_seen(["a", "b"]) == [False, False]
+        assert len(await stored_keys(exact)) == 2, "the id and one segment"
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_forgetting_spares_a_set_that_has_begun_again_meanwhile(tmp_path):
+    async def scenario(cluster, exact):
+        async def delete_and_begin_again(key):
+            await exact.delete(key)
+            await exact.first_seen(["b"])
+
+        await exact.first_seen(["a"])
+        slow = (client := await cluster.connect()).exact
+        slow.delete = delete_and_begin_again
+        await first_seen.SeenSet(slow, client.session, b"default", None).forget()
+        await cluster.kill_coordinator(serving(cluster)[0])
+        assert await exact.first_seen(["a", "b"]) == [True, False]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_set_that_is_written_back_from_a_copy_is_not_served_from_the_cache(tmp_path):
+    async def scenario(cluster, exact):
+        await exact.first_seen(["a"])
+        copy = {key: found.value async for key, found in exact.scan("dynamo-ray:")}
+        await exact.first_seen(["b"])
+        await exact.forget_seen()
+        await exact.put_many(copy)
+        assert await exact.first_seen(["a", "b"]) == [False, True]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_coordinators_of_an_earlier_release_are_named_as_the_cause(tmp_path, monkeypatch):
+    async def scenario(cluster, exact):
+        monkeypatch.delitem(encoding._BY_KIND, ClientClaim.KIND)
+        with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
+            await exact.first_seen(["a"])
+
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    "fields", [("log", 1, bytes(24), b""), (b"", 1, b"", b""), (b"", 1, bytes(24), bytes(17))]
+)
+def test_malformed_claim_is_rejected(fields):
+    with pytest.raises(encoding.BadMessageError, match="first_seen is malformed"):
+        encoding.from_fields(ClientClaim.KIND, fields)
+
+
+def test_same_task_id_in_another_ray_cluster_is_another_task(monkeypatch):
+    def claimant_in(session):
+        core = SimpleNamespace(get_current_task_attempt_number=lambda: 0)
+        context = SimpleNamespace(
+            worker=SimpleNamespace(mode=1, core_worker=core),
+            get_task_name=lambda: "work",
+            get_task_id=lambda: "c8ef45cc",
+            get_session_name=lambda: session,
+        )
+        ray = SimpleNamespace(
+            is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
+        )
+        monkeypatch.setitem(sys.modules, "ray", ray)
+        return first_seen.prepare_call([], "default", None).claimant[:8]
+
+    assert claimant_in("one") == claimant_in("one") != claimant_in("two")
+
+
+def test_stored_digests_are_unchanged():
+    digests = first_seen.prepare_call(["é", 7], "default", None).digests
+    assert [digest.hex() for digest in digests] == [
+        "d4b1b0202b21bb84e60a3d272ecab0db",
+        "25ab258cb14ce2ef93124044278bb633",
+    ]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_key_is_first_exactly_once_while_members_fail(tmp_path, seed):
+    rng, firsts, named = random.Random(seed), Counter(), set()
+
+    async def work(exact, is_over):
+        while not is_over.is_set():
+            keys = [rng.randrange(3000) for _ in range(rng.randint(1, 20))]
+            named.update(keys)
+            flags = None
+            while flags is None:
+                with suppress(OperationTimeoutError, UnavailableError):
+                    flags = await exact.first_seen(keys, timeout_s=rng.choice((None, 0.5)))
+                await asyncio.sleep(rng.uniform(0, 0.3))
+            firsts.update(key for key, flag in zip(keys, flags, strict=True) if flag)
+
+    async def scenario(cluster, _):
+        is_over = asyncio.Event()
+        clients = [await cluster.connect(nodes_too=True) for _ in range(4)]
+        workers = [asyncio.create_task(work(one.exact, is_over)) for one in clients]
+        for _ in range(6):
+            await asyncio.sleep(rng.uniform(0.3, 0.8))
+            name = rng.choice([*serving(cluster) * 3, *cluster.nodes])
+            if hangs := rng.random() < 0.4:
+                cluster.hang(name)
+            elif name in cluster.nodes:
+                await cluster.kill_node(name)
+            else:
+                await cluster.kill_coordinator(name)
+            await asyncio.sleep(rng.uniform(0.2, 1.5))
+            if hangs:
+                cluster.wake(name)
+            await cluster.start_all()
+        is_over.set()
+        await asyncio.gather(*workers)
+
+    on_cluster(tmp_path, scenario)
+    assert len(named) > 500 and firsts == Counter(named)

@@ -1,0 +1,226 @@
+"""The index, the log's state machine and the cache behind `exact.first_seen`."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from hashlib import blake2b
+
+import pytest
+
+from dynamo_ray.core.first_seen import cache, log, segments
+from dynamo_ray.core.first_seen.claimants import claimant, named_claimant
+from dynamo_ray.core.first_seen.index import RECORD_BYTES, ClaimIndex
+from dynamo_ray.core.first_seen.log import Append, Read, SeenLog
+from dynamo_ray.core.first_seen.segments import Claim
+from dynamo_ray.core.messages.claims import Claimed
+from dynamo_ray.core.messages.messages import Code, Refused, Reply
+
+LOST = Refused(Code.UNKNOWN)
+
+
+def digest(key):
+    return blake2b(b"%d" % key, digest_size=16).digest()
+
+
+def claim(who, keys):
+    who = named_claimant(who) if len(who) < 24 else who
+    return Claim(who, b"".join(map(digest, keys)))
+
+
+def of_run(task, attempt, process=b"proc", call=0):
+    return claimant(task, attempt, process, call.to_bytes(8, "big"))
+
+
+def settle(machine, stored):
+    """Perform the machine's effects on the dict `stored`, and return its answers by address."""
+    answers, effects = {}, machine.advance(0)
+    while effects:
+        effect = effects.pop(0)
+        if isinstance(effect, Reply):
+            answers[effect.to] = effect.message
+        else:
+            effects += finish(machine, effect, perform(effect, stored))
+        effects += machine.advance(0)
+    return answers
+
+
+def perform(effect, stored):
+    if isinstance(effect, Read):
+        return [stored.get(effect.first + n) for n in range(effect.count)]
+    is_absent = effect.number not in stored
+    stored.setdefault(effect.number, effect.segment)
+    return is_absent
+
+
+def finish(machine, effect, result):
+    return (machine.on_read if isinstance(effect, Read) else machine.on_appended)(result)
+
+
+def ask(machine, stored, who, keys):
+    machine.on_claim("me", claim(who, keys), 1)
+    answer = settle(machine, stored)["me"]
+    return list(answer.flags) if isinstance(answer, Claimed) else answer
+
+
+def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
+    index, model, rng = ClaimIndex(), {}, random.Random(1)
+    for call in range(300):
+        keys = rng.sample(range(20_000), rng.choice((1, 7, 200)))
+        assert index.holders(list(map(digest, keys))) == list(map(model.get, keys))
+        index.add(one := claim(b"%d" % call, keys))
+        model.update(dict.fromkeys(keys, one.claimant))
+    assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
+
+
+def test_claims_that_wait_together_share_a_segment_and_a_key_goes_to_the_first():
+    machine, stored = SeenLog(2**20), {}
+    machine.on_claim("a", claim(b"a", [1, 2]), 1)
+    machine.on_claim("b", claim(b"b", [2, 3]), 1)
+    machine.on_claim("a again", claim(b"a", [1, 2]), 1)
+    answers = settle(machine, stored)
+    assert [list(one.flags) for one in answers.values()] == [[1, 1], [0, 1], [1, 1]]
+    assert list(map(segments.decode, stored.values())) == [[claim(b"a", [1, 2]), claim(b"b", [3])]]
+
+
+def test_key_is_granted_only_once_its_segment_is_stored():
+    machine = SeenLog(2**20)
+    machine.on_claim("a", claim(b"a", [1]), 1)
+    machine.advance(0)
+    machine.on_read([None])
+    assert [type(effect) for effect in machine.advance(0)] == [Append]
+    assert machine.on_failed(LOST) == [Reply("a", LOST)]
+    assert ask(machine, {}, b"b", [1]) == [1]
+
+
+def test_known_keys_are_answered_without_a_request():
+    machine, stored = SeenLog(2**20), {}
+    ask(machine, stored, b"a", [1, 2])
+    machine.on_claim("b", claim(b"b", [2, 1]), 1)
+    assert machine.advance(0) == [Reply("b", Claimed(b"\0\0"))]
+
+
+def test_rerun_of_a_task_gets_each_of_its_keys_once_however_it_batches_them():
+    machine, stored = SeenLog(2**20), {}
+    assert ask(machine, stored, of_run(b"other", 0), [9]) == [1]
+    assert ask(machine, stored, of_run(b"task", 0, call=1), [1, 2, 9]) == [1, 1, 0]
+    assert ask(machine, stored, of_run(b"task", 0, call=2), [2, 3]) == [0, 1]
+    machine = SeenLog(2**20)
+    assert ask(machine, stored, of_run(b"task", 1, call=3), [3, 2, 9]) == [1, 1, 0]
+    assert ask(machine, stored, of_run(b"task", 1, call=4), [1, 2]) == [1, 0]
+    assert ask(machine, stored, of_run(b"task", 0, call=5), [1]) == [0], "an outdated run"
+    assert ask(machine, stored, of_run(b"task", 1, b"next", 6), [1]) == [1], "a restarted actor"
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_each_key_is_granted_to_exactly_one_call_whichever_coordinators_serve_it(seed):
+    """Coordinators restart, requests fail, and appends with an unknown outcome land late."""
+    rng, stored = random.Random(seed), {}
+    machines = [SeenLog(200) for _ in range(3)]
+    calls = {b"%d" % n: rng.sample(range(60), rng.randint(1, 6)) for n in range(30)}
+    in_flight, late, answers = [], [], defaultdict(set)
+
+    def handle(machine, effects):
+        for effect in [*effects, *machine.advance(0)]:
+            if not isinstance(effect, Reply):
+                in_flight.append([machine, effect])
+            elif isinstance(effect.message, Claimed):
+                answers[effect.to].add(effect.message.flags)
+
+    for _ in range(400):
+        chance = rng.random()
+        if chance < 0.25:
+            who, machine = rng.choice(list(calls)), rng.choice(machines)
+            handle(machine, machine.on_claim(who, claim(who, calls[who]), 1))
+        elif chance < 0.28:
+            machines[rng.randrange(3)] = SeenLog(200)
+        elif chance < 0.33 and late:
+            perform(late.pop(rng.randrange(len(late))), stored)
+        elif in_flight:
+            machine, effect, *result = in_flight.pop(rng.randrange(len(in_flight)))
+            if chance < 0.42:
+                late.append(effect)
+                handle(machine, machine.on_failed(LOST))
+            elif result:
+                handle(machine, finish(machine, effect, *result))
+            else:
+                in_flight.append([machine, effect, perform(effect, stored)])
+    last, granted = SeenLog(200), []
+    for who, keys in calls.items():
+        answers[who].add(bytes(ask(last, stored, who, keys)))
+        (flags,) = answers[who]
+        granted += [key for key, flag in zip(keys, flags, strict=True) if flag]
+    assert sorted(granted) == sorted({key for keys in calls.values() for key in keys})
+    assert max(map(len, stored.values())) <= 200
+
+
+def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again():
+    sizes = [1] * 600 + [4000] * 6
+    keys = iter(range(10**6))
+    stored = {
+        n: segments.encode([claim(b"old", [next(keys) for _ in range(size)])])
+        for n, size in enumerate(sizes)
+    }
+    machine, reads = SeenLog(2**20), 0
+    machine.on_claim("early", claim(b"new", [0]), 1)
+    machine.on_claim("late", claim(b"new", [sum(sizes) - 1, -1]), 9)
+    replies, (effect,) = [], machine.advance(0)
+    while isinstance(effect, Read):
+        before, reads = machine.index.count, reads + 1
+        machine.on_read(perform(effect, stored))
+        assert (machine.index.count - before) * 16 < 2 * log.STEP_BYTES
+        *more, effect = machine.advance(2)
+        replies += more
+    assert replies == [Reply("early", Claimed(None))] and reads < 20
+    assert machine.on_appended(True) == [Reply("late", Claimed(b"\0\1"))]
+
+
+def test_claim_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():
+    machine = SeenLog(2**20)
+    machine.on_claim("a", claim(b"a", [1]), 1)
+    machine.advance(0)
+    assert machine.advance(1) == [Reply("a", log.TIMED_OUT)]
+
+
+@pytest.mark.parametrize("damage", [lambda s: s[:-1], lambda s: b"\2" + s[1:], lambda s: b""])
+def test_damaged_segment_stops_the_set_instead_of_granting_its_keys_again(damage):
+    stored = {0: damage(segments.encode([claim(b"a", [1])]))}
+    assert ask(SeenLog(2**20), stored, b"b", [1]) == log.DAMAGED
+
+
+def test_full_set_refuses_new_keys_and_still_answers_for_known_ones(monkeypatch):
+    monkeypatch.setattr(log, "MAX_INDEX_BYTES", 50)
+    machine, stored = SeenLog(2**20), {}
+    assert ask(machine, stored, b"a", [1, 2]) == [1, 1]
+    assert ask(machine, stored, b"b", [3]) == log.TOO_LARGE
+    assert ask(machine, stored, b"b", [1]) == [0]
+
+
+def test_queue_of_claims_is_bounded():
+    machine = SeenLog(2**20)
+    refused = [machine.on_claim(n, claim(b"a", [n]), 1) for n in range(log.MAX_WAITING + 1)]
+    assert not any(refused[:-1]) and refused[-1] == [Reply(log.MAX_WAITING, log.BUSY)]
+
+
+def test_cache_drops_idle_sets_and_the_oldest_when_memory_is_short(monkeypatch):
+    logs = cache.LogCache(2**20)
+    idle, busy, used = (logs.use(name, 0) for name in ("idle", "busy", "used"))
+    busy.on_claim("a", claim(b"a", [1]), 10**9)
+    logs.use("used", cache.IDLE_S - 1)
+    logs.evict(cache.IDLE_S)
+    assert logs.use("used", cache.IDLE_S) is used and logs.use("busy", cache.IDLE_S) is busy
+    latest = logs.use("idle", cache.IDLE_S)
+    assert latest is not idle
+    monkeypatch.setattr(cache, "MAX_INDEX_BYTES", 1)
+    logs.evict(cache.IDLE_S)
+    assert logs.size == 2 * cache.LOG_BYTES and logs.use("idle", cache.IDLE_S) is latest
+
+
+def test_stored_format_is_unchanged():
+    segment = bytes.fromhex(
+        "01a0481c007e0e4cd00000000000000000000000000000000000000002"
+        "cea3878a334b240469d159ff840b64344129e2a8044a57ce7635fd6023661cd6"
+    )
+    assert segments.segment_key(b"log:", 7) == b"log:000000000007"
+    assert segments.decode(segment) == [claim(b"batch-1", [1, 2])]
+    assert segments.encode(segments.decode(segment)) == segment
