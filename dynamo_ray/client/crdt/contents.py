@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 
-from dynamo_ray.client.crdt.encoding import decode
+from dynamo_ray.client.crdt.encoding import DAMAGED, decode
 from dynamo_ray.core.crdt.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
 from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.core.crdt.value import Entry, Kind
@@ -37,7 +37,10 @@ def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | b
 
 
 def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
-    return {name: _unpacked(field) for name, field in fields_in(entries).items()}
+    try:
+        return {name: _unpacked(field) for name, field in fields_in(entries).items()}
+    except (ValueError, TypeError):
+        raise WrongTypeError(DAMAGED) from None
 
 
 def checked_items(*iterables: Iterable[Any]) -> list[Item]:

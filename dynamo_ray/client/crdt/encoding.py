@@ -12,12 +12,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain
 from operator import sub
+from typing import Any
 
 import msgpack
 
+from dynamo_ray.core.crdt.entries import are_valid
 from dynamo_ray.core.crdt.header import BODY_AT, FORMAT, FORMAT_AT, KIND_AT, header, is_shared
 from dynamo_ray.core.crdt.value import Kind, Part, Value, merge
 from dynamo_ray.errors import WrongTypeError
+
+DAMAGED = (
+    "the key's shared value is damaged; restore it from a backup, or call delete_key() on the"
+    " shared object"
+)
 
 
 def encode(value: Value) -> bytes:
@@ -40,24 +47,42 @@ def decode(payload: bytes) -> Value:
     try:
         if payload[FORMAT_AT] == FORMAT:
             return _decode(payload)
-        problem = f"has format {payload[FORMAT_AT]}; upgrade dynamo_ray to read it"
     except (ValueError, TypeError, IndexError):
-        problem = "is damaged; restore it from a backup, or call delete_key() on the shared object"
-    raise WrongTypeError(f"the key's shared value {problem}")
+        raise WrongTypeError(DAMAGED) from None
+    raise WrongTypeError(
+        f"the key's shared value has format {payload[FORMAT_AT]}; upgrade dynamo_ray to read it"
+    )
 
 
 def _decode(payload: bytes) -> Value:
     body = memoryview(payload)[BODY_AT:]
     parts, clock_writers = {}, []
-    for writer, in_clock, bounds, numbers, entries in (
-        msgpack.unpackb(body, use_list=False) if body else ()
-    ):
+    rows = msgpack.unpackb(body, use_list=False) if body else ()
+    if type(rows) is not tuple or not all(_is_valid(*row) for row in rows):
+        raise ValueError
+    for writer, in_clock, bounds, numbers, entries in rows:
         ends = accumulate(bounds)
         seen = tuple(zip(ends, ends, strict=True))
         parts[writer] = Part(seen, dict(zip(accumulate(numbers), entries, strict=True)))
         if in_clock:
             clock_writers.append(writer)
     return Value(Kind(payload[KIND_AT]), parts, frozenset(clock_writers))
+
+
+def _is_valid(writer: Any, in_clock: Any, bounds: Any, numbers: Any, entries: Any) -> bool:
+    types = tuple(map(type, (writer, in_clock, bounds, numbers, entries)))
+    return (
+        types == (bytes, bool, tuple, tuple, tuple)
+        and _are_differences(bounds)
+        and _are_differences(numbers)
+        and are_valid(entries)
+    )
+
+
+def _are_differences(numbers: Sequence[Any]) -> bool:
+    # The sum is an int only if all numbers are.
+    total = sum(numbers)
+    return type(total) is int and total < 2**64 and min(numbers, default=0) >= 0
 
 
 def merged_payload(payloads: Iterable[bytes]) -> bytes:

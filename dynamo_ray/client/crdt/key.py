@@ -21,7 +21,7 @@ from dynamo_ray.client.crdt.encoding import decode, encode
 from dynamo_ray.client.results import CONCURRENT, Found, state_of
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.crdt import policy
-from dynamo_ray.core.crdt.entries import Edit, shown_kind
+from dynamo_ray.core.crdt.entries import Edit, names_to_remove, shown_kind
 from dynamo_ray.core.crdt.folding import fold
 from dynamo_ray.core.crdt.header import header
 from dynamo_ray.core.crdt.names import BLOCK, reserved_dot
@@ -162,24 +162,30 @@ class _Change:
     async def _read_and_write(self, must_fold: bool) -> Collection[Entry]:
         found = await self._get()
         state = state_of(found)
-        folded = _checked(fold(self._kind, state, decode), self._kind)
-        removed = {} if self._edit.removes is None else folded.find(self._edit.removes)
-        change, context = removal(self._kind, removed), CONCURRENT
+        siblings = {payload: decode(payload) for payload in found.values}
+        folded = _checked(fold(self._kind, state, siblings.__getitem__), self._kind)
+        names = names_to_remove(self._edit, siblings.values())
+        removed = [entry for name, entry in names.items() if folded.holds(name)]
+        change, context = removal(self._kind, names), CONCURRENT
+        should_fold = must_fold or policy.should_fold(state)
         if self._reservation is not None:
             dot, context = self._reservation
             change = merge([change, addition(self._kind, dot, self._edit.adds)])
-        elif not removed:
+        elif not names and not (siblings and should_fold):
+            # A fold is written even if nothing matches: an earlier attempt of this removal may have
+            # replaced the value at fewer than W nodes.
             return ()
-        if must_fold or policy.should_fold(state):
+        if should_fold:
             whole = replace(merge([folded, change]), clock_writers=folded.clock_writers)
             try:
                 await self._replace(found, whole)
-                return removed.values()
+                return removed
             except TooLargeError:
                 if must_fold:
                     raise
-        await self._put(encode(change), context)
-        return removed.values()
+        if change.parts:
+            await self._put(encode(change), context)
+        return removed
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
         """Prepare the next attempt after a put was refused for the number or size of siblings."""
@@ -192,7 +198,9 @@ class _Change:
             return
         found = await self._get()
         state = state_of(found)
-        if policy.is_crowded(state, refusal.siblings, refusal.limit):  # or another call has folded
+        # If the key is not crowded, another call has probably just folded it. But the limit also
+        # counts bytes that a read does not show, so fold anyway if the refusals go on.
+        if policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
             await self._replace(found, fold(self._kind, state, decode))
 
     async def _get(self) -> Found:

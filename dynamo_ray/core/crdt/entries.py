@@ -12,14 +12,23 @@ The shapes do not overlap, so a write of the wrong type cannot damage a key's en
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from operator import itemgetter
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.crdt.names import Name
 from dynamo_ray.core.crdt.value import Entry, Kind, Value
 
 Item = str | bytes | int
 Field = bytes | frozenset[Item]
 """The content of a dict's field: a packed value or a set."""
 FLAG: Entry = ()
+_ITEM_TYPES: set[type] = {str, bytes, int}
+_TUPLE_TYPES: dict[int, list[set[type]]] = {
+    0: [],
+    1: [{str}],
+    2: [{str}, _ITEM_TYPES],
+    3: [{str}, {int}, {bytes}],
+}
 
 
 class Edit(NamedTuple):
@@ -27,6 +36,35 @@ class Edit(NamedTuple):
 
     adds: tuple[Entry, ...] = ()
     removes: Callable[[Entry], bool] | None = None
+
+
+def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
+    """Return the entries of any sibling that `edit` removes, even those that the merge lacks.
+
+    An entry may be missing from a fold only because it was thinned out, or because of a removal
+    that has reached fewer than W nodes. A small change cannot rely on either.
+    """
+    found: dict[Name, Entry] = {}
+    if edit.removes is not None:
+        for sibling in siblings:
+            found |= sibling.find(edit.removes)
+    return found
+
+
+def are_valid(entries: Collection[Any]) -> bool:
+    """Return whether all `entries` have one of the shapes above."""
+    if not (other_types := set(map(type, entries)) - _ITEM_TYPES):
+        return True
+    tuples = [entry for entry in entries if type(entry) is tuple]
+    lengths = set(map(len, tuples))
+    if other_types != {tuple} or not lengths <= _TUPLE_TYPES.keys():
+        return False
+    for length in lengths:  # column by column, which is several times quicker
+        alike = [entry for entry in tuples if len(entry) == length]
+        for at, allowed in enumerate(_TUPLE_TYPES[length]):
+            if not set(map(type, map(itemgetter(at), alike))) <= allowed:
+                return False
+    return True
 
 
 def kind_of(entry: Entry) -> Kind:

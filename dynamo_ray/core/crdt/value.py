@@ -58,6 +58,10 @@ class Value:
         """Iterate over the entries. One that was added several times may be repeated."""
         return chain.from_iterable(part.entries.values() for part in self.parts.values())
 
+    def holds(self, name: Name) -> bool:
+        part = self.parts.get(name[0])
+        return part is not None and name[1] in part.entries
+
     def find(self, matches: Callable[[Entry], bool]) -> dict[Name, Entry]:
         return {
             (writer, number): entry

@@ -1,0 +1,21 @@
+"""Fixtures for the tests that use tests/crdt/model.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.crdt import policy
+from tests.crdt.model import Copies
+
+
+@pytest.fixture
+def copies():
+    return Copies()
+
+
+@pytest.fixture(params=["folds", "small changes"])
+def either_way(request, monkeypatch):
+    """Run a test with every change written as a fold, and again with none."""
+    folds = request.param == "folds"
+    monkeypatch.setattr(policy, "FOLD_PERIOD", 1 if folds else 1 << 30)
+    monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if folds else -1)

@@ -1,0 +1,309 @@
+"""Exact cases for the names of entries, and for each rule of a fold."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.client.crdt.encoding import decode, encode
+from dynamo_ray.core.crdt import folding, policy
+from dynamo_ray.core.crdt.names import reserved_dot
+from dynamo_ray.core.crdt.value import Kind
+from dynamo_ray.core.versions import version
+from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
+from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.repeats import mark_of
+from tests.crdt.model import Call
+
+WRITER, OTHER = b"\x01" * 30, b"\x02" * 30
+MARK = mark_of(bytes(16), b"p" * 16)
+
+
+def fold_at(copies, node):
+    """Replace the siblings at `node` by one value, with a change that leaves no entry."""
+    copies.run(copies.set.add("scratch"), node)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(policy, "SMALL_BYTES", 1 << 30)
+        copies.run(copies.set.discard("scratch"), node)
+    assert len(copies.versions(node)) == 1
+
+
+def writer_at(copies, node):
+    return copies.versions(node)[-1].dot.writer
+
+
+def hidden_at(copies, node):
+    return [one for one in copies.versions(node) if one.kind == version.Kind.PURGED]
+
+
+# ---- one name
+
+
+@pytest.mark.parametrize(
+    ("written", "dot"),
+    [
+        (clock({WRITER: 1}), Dot(WRITER, 1)),
+        (clock({}, [Dot(WRITER, 7)]), Dot(WRITER, 7)),
+        (clock({MARK.writer: MARK.counter}, [Dot(WRITER, 7)]), Dot(WRITER, 7)),
+        (clock({OTHER: 1}, [Dot(WRITER, 7)]), Dot(OTHER, 1)),
+        (clock({MARK.writer: MARK.counter}), None),
+        (EMPTY, None),
+    ],
+    ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
+)
+def test_reserved_dot_is_a_dot_of_the_put_and_never_a_mark(written, dot):
+    assert reserved_dot(written) == dot
+
+
+def test_reservation_that_is_recognised_by_its_mark_alone_is_made_again(copies):
+    call = Call(copies.set.add("milk"))
+    first = call.request
+    copies.mint(first, 0, again=True)
+    fold_at(copies, 0)
+    written, delta = copies.mint(first, 0, again=True)
+    assert delta is None and reserved_dot(version.decode_clock(written.context[CLOCK_AT:])) is None
+    call.answer(written)
+    assert call.request.is_reservation and call.request.put_id != first.put_id
+    copies.finish(call, 0)
+    assert copies.shows(0) == {"milk"}
+
+
+@pytest.mark.parametrize("seen", [0, 1], ids=["first version read", "second version read"])
+def test_addition_that_was_minted_twice_stays_removed(copies, either_way, seen):
+    call = Call(copies.set.add("milk"))
+    while call.request is not None:
+        put = copies.step(call, 0)
+    copies.mint(put, 1, again=True)
+    copies.run(copies.set.discard("milk"), seen)
+    assert copies.shows(1 - seen) == {"milk"}
+    assert copies.shows(0, 1) == set()
+    copies.converge()
+    assert copies.shows(2) == set()
+
+
+def test_reservation_that_was_minted_twice_names_the_entries_once(copies, either_way):
+    call = Call(copies.set.add("milk"))
+    copies.mint(call.request, 0)
+    call.answer(copies.mint(call.request, 1, again=True)[0])
+    copies.finish(call, 1)
+    copies.converge()
+    assert list(copies.value(2).entries()) == ["milk"]
+
+
+# ---- reservations stay unseen
+
+
+def test_addition_survives_a_fold_that_replaced_its_reservation(copies, either_way):
+    call = Call(copies.set.add("milk"))
+    copies.step(call, 0)
+    fold_at(copies, 0)
+    copies.finish(call, 1)
+    assert copies.shows(0, 1) == {"milk"}
+
+
+def test_addition_survives_a_fold_that_read_its_reservation_as_hidden(copies):
+    call = Call(copies.set.add("milk"))
+    reservation = copies.step(call, 0)
+    copies.mint(reservation, 1, again=True)
+    fold_at(copies, 1)
+    copies.copy(0, 1)
+    assert len(hidden_at(copies, 1)) == 1
+    fold_at(copies, 1)
+    copies.finish(call, 2)
+    assert copies.shows(1, 2) == {"milk"}
+
+
+def test_addition_survives_the_pruning_of_its_reservations_writer(copies, either_way):
+    copies.run(copies.set.add("eggs"))
+    call = Call(copies.set.add("milk"))
+    copies.step(call, 0)
+    copies.run(copies.set.discard("eggs"))
+    for _ in range(2):
+        copies.restart(0)
+        fold_at(copies, 0)
+        copies.prune()
+    copies.finish(call, 1)
+    copies.converge()
+    fold_at(copies, 1)
+    assert copies.shows(1) == {"milk"}
+
+
+def test_other_dots_count_as_seen_so_that_a_writer_has_one_span(copies, either_way):
+    for item in range(20):
+        copies.run(copies.set.add(item))
+        copies.run(copies.set.discard(item))
+    fold_at(copies, 0)
+    (part,) = copies.value(0).parts.values()
+    assert len(part.seen) == 1
+
+
+def test_abandoned_reservation_leaves_a_gap_until_its_writer_is_pruned(copies):
+    for _ in range(10):
+        copies.step(Call(copies.set.add("never")), 0)
+        fold_at(copies, 0)
+    writer = writer_at(copies, 0)
+    copies.prune()
+    fold_at(copies, 0)
+    assert len(copies.value(0).parts[writer].seen) == 10
+    copies.restart(0)
+    fold_at(copies, 0)
+    copies.prune()
+    fold_at(copies, 0)
+    assert writer not in copies.value(0).parts
+
+
+# ---- forgetting writers
+
+
+def test_writer_is_remembered_while_an_old_copy_may_exist(copies):
+    copies.run(copies.set.add("milk"))
+    copies.copy(0, 1)
+    fold_at(copies, 1)  # a sibling that the removal does not replace
+    copies.run(copies.set.discard("milk"))
+    for _ in range(3):
+        copies.restart(0)
+        fold_at(copies, 0)
+    assert copies.shows(0, 1) == set()
+
+
+def pruned_with_an_item(copies):
+    """Add an item whose writer is then pruned from the clock. Return that writer."""
+    copies.run(copies.set.add("milk"))
+    writer = writer_at(copies, 0)
+    copies.restart(0)
+    fold_at(copies, 0)
+    copies.prune()
+    assert writer not in version.decode(copies.states[0]).clock.vector
+    return writer
+
+
+def test_pruned_writer_keeps_its_entries(copies):
+    pruned_with_an_item(copies)
+    fold_at(copies, 0)
+    assert copies.shows(0) == {"milk"}
+
+
+def test_removal_after_the_pruning_is_remembered_until_the_next_pruning(copies, either_way):
+    writer = pruned_with_an_item(copies)
+    fold_at(copies, 1)
+    copies.run(copies.set.discard("milk"))
+    fold_at(copies, 0)
+    fold_at(copies, 0)
+    assert copies.shows(0, 1) == set()
+    copies.converge()
+    copies.restart(0)
+    fold_at(copies, 0)
+    copies.prune()
+    fold_at(copies, 0)
+    assert writer not in copies.value(0).parts
+
+
+def test_pruned_writer_is_remembered_if_another_sibling_has_more_of_its_names(copies):
+    copies.run(copies.set.add("eggs"))
+    call = Call(copies.set.add("milk"))
+    copies.step(call, 0)
+    copies.run(copies.set.discard("eggs"))
+    copies.restart(0)
+    fold_at(copies, 0)
+    copies.prune()
+    copies.finish(call, 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(policy, "SMALL_BYTES", 0)
+        removal = Call(copies.set.discard("milk"))
+        copies.step(removal, 1)
+    copies.finish(removal, 0)  # node 0 has the removal, but not the addition
+    fold_at(copies, 0)
+    assert copies.shows(1) == {"milk"} and copies.shows(0, 1) == set()
+
+
+def test_value_does_not_grow_with_restarts_if_the_clock_is_pruned(copies):
+    copies.run(copies.set.add("kept"))
+    for restarts in range(60):
+        node = restarts % 3
+        copies.restart(node)
+        copies.run(copies.set.add(restarts), node)
+        copies.run(copies.set.discard(restarts), node)
+        copies.prune()
+        assert len(copies.value(node).parts) <= 3
+    assert copies.shows(0) == {"kept"}
+
+
+def test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back(copies):
+    """The call has to pause between its get and its put until the clock has been pruned."""
+    copies.run(copies.set.update(["milk", "eggs"]))
+    paused = Call(copies.set.discard("eggs"))
+    copies.step(paused, 0)
+    copies.restart(0)
+    copies.run(copies.set.clear())
+    copies.prune()
+    fold_at(copies, 0)
+    copies.finish(paused, 0)
+    assert copies.shows(0) == {"milk"}
+
+
+# ---- thinning
+
+
+def test_repeated_additions_with_restarts_keep_the_value_small(copies):
+    items, most = range(100), 0
+    for repeat in range(600):
+        node = repeat // 100 % 3
+        if repeat % 50 == 0:
+            copies.converge()
+            copies.restart(node)
+        copies.run(copies.set.update(items), node)
+        if repeat % 10 == 9:
+            fold_at(copies, node)
+            most = max(most, len(list(copies.value(node).entries())))
+            assert copies.shows(node) == set(items)
+    assert most <= 2 * len(items) + folding.SPARE_REPEATS
+
+
+def test_flag_that_is_set_again_and_again_stays_small(copies):
+    for _ in range(700):
+        copies.run(copies.flag.set())
+    assert len(list(copies.value(0).entries())) <= folding.SPARE_REPEATS + 2 * policy.FOLD_PERIOD
+    copies.run(copies.flag.clear())
+    assert copies.shows(0) is False
+
+
+def test_few_repeats_are_not_thinned(copies):
+    for _ in range(3):
+        copies.run(copies.set.update(range(folding.SPARE_REPEATS)))
+    state = version.decode(copies.states[0])
+    folded = decode(encode(folding.fold(Kind.SET, state, decode)))
+    assert len(list(folded.entries())) == 3 * folding.SPARE_REPEATS
+
+
+def test_removal_removes_the_repeats_that_a_fold_would_thin_out(copies, either_way):
+    for _ in range(4):
+        copies.run(copies.set.update(range(1000)))
+    copies.run(copies.set.discard(5))
+    assert copies.shows(0) == set(range(1000)) - {5}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_thinning_keeps_the_addition_that_came_after_a_removal(copies, restarts):
+    items = range(300)
+    for _ in range(3):
+        copies.run(copies.set.update(items))
+    copies.copy(0, 1)
+    copies.run(copies.set.clear(), 1)
+    if restarts:
+        copies.restart(0)
+    copies.run(copies.set.update(items))
+    fold_at(copies, 0)
+    assert len(list(copies.value(0).entries())) == len(items)
+    assert copies.shows(0, 1) == set(items)
+
+
+@pytest.mark.parametrize(("early", "late"), [(0, 1), (1, 0)])
+def test_thinning_keeps_the_newest_addition_of_each_node(copies, early, late):
+    items = range(300)
+    for _ in range(3):
+        copies.run(copies.set.update(items), early)
+    copies.converge()
+    copies.run(copies.set.clear(), 2)
+    copies.run(copies.set.update(items), late)
+    fold_at(copies, late)
+    assert len(list(copies.value(late).entries())) == 2 * len(items)
+    assert copies.shows(late, 2) == set(items)

@@ -1,0 +1,42 @@
+"""Calls that follow an interrupted call of a shared value, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError
+from dynamo_ray.core.crdt.header import header
+from dynamo_ray.core.crdt.value import Kind
+from tests.crdt.model import Call
+from tests.crdt.test_requests import on_cluster
+
+
+@on_cluster()
+async def test_repeated_removal_succeeds_only_once_w_nodes_have_it(cluster, client):
+    await client.with_options(w=3).shared_set("cart").add("milk")
+    await cluster.kill_node("n2")
+    await cluster.kill_node("n3")
+    # This leaves the same state as a removal that timed out after it had reached one node.
+    await client.with_options(r=1, w=1).shared_set("cart").discard("milk")
+    with pytest.raises(DynamoError):
+        await client.with_options(r=1, w=3).shared_set("cart").discard("milk")
+
+
+def test_repeated_removal_does_not_depend_on_the_first_attempt(copies, either_way):
+    copies.run(copies.set.update(["milk", "eggs"]))
+    copies.converge()
+    copies.run(copies.set.discard("milk"), 0)
+    again = Call(copies.set.discard("milk"))
+    copies.step(again, 0)
+    copies.finish(again, 1)
+    assert copies.shows(1, 2) == {"eggs"}
+
+
+@on_cluster(value_bytes=1000, sibling_bytes=1000)
+async def test_addition_makes_room_if_the_siblings_are_larger_than_their_values(cluster, client):
+    """The limit also counts the clock, the headers and hidden duplicates, which no read shows."""
+    with pytest.raises(TooManySiblingsError):
+        for _ in range(100):
+            await client.put("cart", header(Kind.SET), CONCURRENT)
+    await client.shared_set("cart").add("milk")
+    assert await client.shared_set("cart").read() == {"milk"}
