@@ -30,6 +30,7 @@ from dynamo_ray.sim.exact import ExactHistory
 from dynamo_ray.sim.history import History
 from dynamo_ray.sim.prefix_checks import check_prefixes
 from dynamo_ray.sim.redis_clients import check_redis
+from dynamo_ray.sim.shared_checks import check_shared
 from tests.sim.test_guards import GUARDS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -139,6 +140,7 @@ def test_every_checker_of_the_simulator_is_explained() -> None:
     page = PAGES["docs/simulator.md"]
     written = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
     verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
+    verdicts += check_shared(History(), (), ())
     of_some = [verdict.checker for verdict in (*verdicts, *check_redis(ExactHistory(), ()))]
     assert [name for name in written if name not in of_some] == [c.__name__ for c in CHECKERS]
     assert set(of_some) <= set(written)

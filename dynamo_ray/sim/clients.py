@@ -101,7 +101,7 @@ class Worker:
         while writes:
             results = await self._send_writes(writes, options)
             for write, result in zip(writes, results, strict=True):
-                self._end_write(write, result)
+                self.end_write(write, result)
             writes = [write for write in writes if write.outcome == UNKNOWN]
             if writes and writes[0].attempts > self.repeats:
                 break
@@ -119,7 +119,7 @@ class Worker:
         except DynamoError as error:
             return [error]
 
-    def _end_write(self, write: Write, result: Any) -> None:
+    def end_write(self, write: Write, result: Any) -> None:
         write.ended = self.now_us
         if not isinstance(result, DynamoError):
             write.outcome, write.token = OK, result

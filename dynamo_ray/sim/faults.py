@@ -45,6 +45,7 @@ EXACT_POINTS = (
     ("c", ("ClientExact", "ExactDone")),
 )
 EXACT_POINTS_MAX = 4
+SLOW_MINTS = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,19 @@ def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
         after = host, rng.choice(("ExactDone", "FetchedExact")), rng.randint(1, 20)
         for_us = int(plan.down_us * (0.2 + rng.random() * 1.6))
         found.append(Fault(rng.choice(kinds), host, for_us=for_us, after=after))
+    return tuple(found)
+
+
+def draw_slow_mints(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return faults that stop a node just as it mints, so that another node mints the put again."""
+    if not plan.shared_clients or "point" not in plan.faults:
+        return ()
+    found = []
+    for _ in range(SLOW_MINTS):
+        node = f"n{rng.randint(1, plan.nodes)}"
+        after = node, "Mint", rng.randint(1, 4 * plan.operations)
+        for_us = rng.randint(50, 800) * MILLISECOND
+        found.append(Fault(rng.choice(("pause", "split", "crash")), node, 0, for_us, after=after))
     return tuple(found)
 
 

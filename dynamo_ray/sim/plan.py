@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
+from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.virtual.network import DEFAULT_LINKS, Weather
@@ -91,6 +92,12 @@ class Plan:
     release: int = LATEST
     redis_clients: int = 0
     """How many Redis clients use the exact keys."""
+    shared_clients: int = 0
+    shared_kinds: tuple[str, ...] = ("set",)
+    """The type of each shared value: set, dict or flag. Most calls use the first."""
+    siblings: int = Limits().siblings
+    fold_period: int = policy.FOLD_PERIOD
+    small_bytes: int = policy.SMALL_BYTES
 
     @property
     def changes(self) -> bool:
@@ -132,6 +139,7 @@ class Plan:
         limits = Limits(
             hint_bytes=self.hint_bytes,
             sibling_bytes=self.sibling_bytes,
+            siblings=self.siblings,
             value_bytes=min(1024 * 1024, self.sibling_bytes),
         )
         return Settings(
@@ -168,6 +176,31 @@ def draw_plan(world: World) -> Plan:
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)
     return plan
+
+
+def draw_shared_plan(world: World) -> Plan:
+    """Return the seed's plan with clients of shared values in place of all other clients."""
+    plan, rng = draw_plan(world), world.stream("shared")
+    if not plan.changes and rng.random() < 0.25:
+        plan = _with_membership_changes(plan, rng)
+    if not plan.reaps and rng.random() < 0.15:
+        plan = _with_tombstone_removal(plan, rng)
+    return replace(
+        plan,
+        clients=0,
+        exact_clients=0,
+        redis_clients=0,
+        prefix_clients=0,
+        shared_clients=rng.randint(2, 3),
+        shared_kinds=tuple(rng.sample(("set", "set", "dict", "dict", "flag"), rng.randint(1, 2))),
+        operations=min(plan.operations, 18),
+        sibling_bytes=Limits().sibling_bytes,
+        # Short runs would otherwise never reach the limit, fold an addition, or skip a fold.
+        siblings=rng.choice((3, 6, Limits().siblings)),
+        fold_period=rng.choice((3, 7, policy.FOLD_PERIOD)),
+        small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
+        faults=plan.faults | {"point"},
+    )
 
 
 def _with_exact_keys(plan: Plan, rng: Random) -> Plan:

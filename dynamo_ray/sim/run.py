@@ -23,16 +23,19 @@ from dynamo_ray.sim.faults import (
     Fault,
     draw_exact_points,
     draw_redis_faults,
+    draw_slow_mints,
     draw_tape,
     draw_upgrade,
 )
 from dynamo_ray.sim.history import OK, History, Read
 from dynamo_ray.sim.ladder import draw_ladder
 from dynamo_ray.sim.nemesis import Nemesis
-from dynamo_ray.sim.plan import Plan, draw_plan
+from dynamo_ray.sim.plan import Plan, draw_plan, draw_shared_plan
 from dynamo_ray.sim.prefix_checks import check_prefixes
 from dynamo_ray.sim.prefixes import PrefixWorkload
 from dynamo_ray.sim.redis_clients import RedisWorkload
+from dynamo_ray.sim.shared import SharedWorkload
+from dynamo_ray.sim.shared_history import NO_CALLS, SharedCounts, counts_of
 from dynamo_ray.sim.workloads import Workload, draw_keys
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import World
@@ -55,6 +58,7 @@ class Result:
     faults: tuple[str, ...]
     plan: Plan
     exact: ExactCounts = NO_COUNTS
+    shared: SharedCounts = NO_CALLS
 
     @property
     def ok(self) -> bool:
@@ -68,7 +72,7 @@ class Result:
         head = (
             f"seed {self.seed}: {'ok' if self.ok else 'FAILED'}, digest {self.digest}, "
             f"{self.events} events in {self.virtual_seconds:.1f} virtual seconds, "
-            f"{self.acknowledged} of {self.writes} writes acknowledged{self.exact}"
+            f"{self.acknowledged} of {self.writes} writes acknowledged{self.exact}{self.shared}"
         )
         if self.ok:
             return head
@@ -98,6 +102,7 @@ class Run:
             tape += draw_exact_points(plan, self.world.stream("exact tape"))
             tape += draw_upgrade(plan, self.world.stream("upgrade tape"))
             tape += draw_redis_faults(plan, self.world.stream("redis tape"))
+            tape += draw_slow_mints(plan, self.world.stream("shared tape"))
         self.tape = tuple(tape)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)
@@ -109,6 +114,8 @@ class Run:
         self.exact = ExactWorkload(self.cluster)
         self.redis = RedisWorkload(self.cluster, self.exact)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
+        self.shared = SharedWorkload(self.cluster)
+        self.keys = [*self.shared.keys, *self.keys]
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
         self._running = self.cluster.running()
@@ -138,7 +145,9 @@ class Run:
         self.exact.begin()
         self.redis.begin()
         self.prefixes.begin()
+        self.shared.begin()
         clients = [*self.clients, *self.exact.clients, *self.redis.clients, *self.prefixes.clients]
+        clients += self.shared.clients
         limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
             self._violation("calm", "a client did not finish its workload within the time limit")
@@ -157,6 +166,9 @@ class Run:
         run(plan.suspect_s + 4 * plan.tick_s)
         cluster.run(SETTLE_S_MAX, cluster.is_connected)
         quiet = self._until_quiet() and quiet
+        if self.shared.clients:
+            self.shared.final_check()
+            quiet = self._until_quiet() and quiet
         if plan.reaps:
             times = cluster.settings.times
             run(times.grace_s + times.message_s + 1)
@@ -193,7 +205,7 @@ class Run:
             self._violation("error", text)
         self.world.problems.clear()
         verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
-        verdicts += self.redis.verdicts()
+        verdicts += self.redis.verdicts() + self.shared.verdicts()
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -207,11 +219,12 @@ class Run:
             tuple(f"{at / SECOND:.6f} s {fault}" for at, fault in self.nemesis.injected),
             self.plan,
             self.exact.history.counts,
+            counts_of(self.history, self.shared.calls),
         )
 
     def _diagram(self) -> str:
         wrong, cluster = self.exact.history.wrong, self.cluster
-        clients = self.exact.clients if wrong else self.clients
+        clients = self.exact.clients if wrong else [*self.clients, *self.shared.clients]
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
         notes = [(at, f"{fault.kind} {fault.host}") for at, fault in self.nemesis.injected]
         names = [host.name for host in hosts]
@@ -280,6 +293,11 @@ def run_seed(
     if result.ok or not ladder:
         return result
     return _run(seed, plan, tape, True)
+
+
+def run_shared_seed(seed: int, **changes: Any) -> Result:
+    """Run the seed's cluster and faults with clients of shared values only. See `run_seed`."""
+    return run_seed(seed, draw_shared_plan(World(seed)), **changes)
 
 
 def _run(seed: int, plan: Plan | None, tape: Sequence[Fault] | None, trace: bool) -> Result:
