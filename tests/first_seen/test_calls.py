@@ -13,10 +13,18 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from dynamo_ray import BadRequestError, OperationTimeoutError, UnavailableError, WrongTypeError
+from dynamo_ray import (
+    BadRequestError,
+    ClusterFullError,
+    OperationTimeoutError,
+    UnavailableError,
+    WrongTypeError,
+)
 from dynamo_ray.client import first_seen
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.claims import ClientClaim
+from dynamo_ray.core.messages.exact import End, ExactDone
+from dynamo_ray.core.messages.messages import Code, Failure
 from dynamo_ray.core.settings import settings_from
 from tests.server.loopback import Loopback, run
 
@@ -111,6 +119,44 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, mon
         assert await exact.first_seen(["a", "b"]) == [False, False]
 
     ask_channel = first_seen.ask_channel
+    on_cluster(tmp_path, scenario)
+
+
+def test_calls_that_create_a_set_at_once_share_it(tmp_path):
+    async def after(pause_s, exact):
+        async def slow_put(*arguments, **options):
+            await asyncio.sleep(pause_s)
+            return await put(*arguments, **options)
+
+        put, exact.put = exact.put, slow_put
+        return await exact.first_seen(["a"])
+
+    async def scenario(cluster, exact):
+        other = (await cluster.connect()).exact
+        assert await asyncio.gather(after(0.1, exact), after(1, other)) == [[True], [False]]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatch):
+    def refuse_writes(server):
+        def ask(message, expires, answer):
+            failure = Failure(0, Code.NO_MEMORY, 2, 0)
+            if message.values[0] is None:
+                server.ask(message, expires, answer)
+            else:
+                answer(ExactDone([End.DONE], [0], [None], [0], 0, [failure]))
+
+        monkeypatch.setattr(server.claims, "_ask", ask)
+
+    async def scenario(cluster, exact):
+        for server in cluster.coordinators.values():
+            refuse_writes(server)
+        with pytest.raises(ClusterFullError):
+            await exact.first_seen(["a"])
+        monkeypatch.undo()
+        assert await (await cluster.connect()).exact.first_seen(["a"]) == [True]
+
     on_cluster(tmp_path, scenario)
 
 

@@ -93,6 +93,16 @@ def test_key_is_granted_only_once_its_segment_is_stored():
     assert ask(machine, {}, b"b", [1]) == [1]
 
 
+def test_segment_that_was_appended_during_a_read_is_not_skipped():
+    stored = {n: segments.encode([claim(b"old", [n])]) for n in range(3)}
+    machine = SeenLog(2**20)
+    machine.on_claim("a", claim(b"a", [1]), 1)
+    for page in ([stored[0]], [None, stored[2]]):  # the gets of a page are not one snapshot
+        machine.advance(0)
+        machine.on_read(page)
+    assert settle(machine, stored) == {"a": Claimed(b"\0")}
+
+
 def test_known_keys_are_answered_without_a_request():
     machine, stored = SeenLog(2**20), {}
     ask(machine, stored, b"a", [1, 2])
