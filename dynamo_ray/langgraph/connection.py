@@ -24,6 +24,9 @@ from dynamo_ray.errors import (
     BatchError,
     ConditionFailedError,
     DynamoError,
+    OperationTimeoutError,
+    OverloadedError,
+    UnavailableError,
     WrongTypeError,
 )
 
@@ -86,7 +89,8 @@ class Connection(ABC):
 
     async def wait(self, key: bytes, version: int, timeout_s: float) -> None:
         """Wait until the key no longer has this version, but at most `timeout_s`."""
-        await self.sleep(min(timeout_s, 0.05))
+        with suppress(OperationTimeoutError, OverloadedError, UnavailableError):
+            await self._call("wait", key, after=version, timeout_s=timeout_s)
 
     async def keys(
         self, prefix: bytes, after: bytes | None = None, limit: int | None = None

@@ -16,6 +16,8 @@ from dynamo_ray.langgraph.records import large_values
 from tests.server.loopback import Loopback, until
 
 CLUSTER = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=8)}
+# Much cheaper, for tests with thousands of requests that do not depend on replication.
+ONE_NODE = {"nodes": 1, "coordinators": 1, "settings": Settings(n=1, r=1, w=1, partitions=8)}
 DURABILITIES = ["sync", "async", "exit"]
 
 
@@ -137,8 +139,8 @@ def can_vote(cluster):
 
 
 @asynccontextmanager
-async def serving(folder):
+async def serving(folder, shape=ONE_NODE):
     """Run a cluster in the current event loop, and yield it with an AsyncClient."""
-    async with Loopback(folder, **CLUSTER) as cluster:
+    async with Loopback(folder, **shape) as cluster:
         await until(lambda: can_vote(cluster))
         yield cluster, await cluster.connect(timeout_s=5)

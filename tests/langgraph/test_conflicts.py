@@ -16,6 +16,7 @@ from tests.langgraph.harness import (
     DURABILITIES,
     Log,
     chain,
+    checkpoint_of,
     contents,
     delta_log,
     intercept,
@@ -233,6 +234,19 @@ def test_time_travel_forks_from_an_old_checkpoint(saver):
         fork = graph.update_state(stale, {"log": [word]})
         assert graph.invoke(None, fork)["log"] == ["a", word, "a", word, "sub", "c"]
     assert graph.invoke(None, stale) == graph.get_state(on()).values
+
+
+def test_run_stores_its_writes_to_a_checkpoint_that_it_has_listed(saver):
+    """A subgraph that is replayed finds its checkpoint with `list`."""
+    saver.put(on(checkpoint_ns="sub"), checkpoint_of(), {}, {})
+
+    def replay(state, config):
+        mine = {**config["configurable"], "checkpoint_ns": "sub"}
+        (found,) = saver.list({"configurable": mine}, limit=1)
+        saver.put_writes({"configurable": mine | found.config["configurable"]}, [("x", 1)], "task")
+
+    chain(saver, replay).invoke({"log": []}, on())
+    assert saver.get_tuple(on(checkpoint_ns="sub")).pending_writes == [("task", "x", 1)]
 
 
 def test_writes_wait_for_their_checkpoint_so_that_a_failed_run_leaves_none(saver):

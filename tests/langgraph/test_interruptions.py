@@ -8,6 +8,7 @@ import pytest
 from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
 from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError, layout, paging, thread
 from tests.langgraph.harness import (
+    CLUSTER,
     checkpoint_of,
     contents,
     intercept,
@@ -22,6 +23,7 @@ from tests.langgraph.harness import (
 from tests.server.loopback import run
 
 WRITING = {"put", "delete", "put_many", "delete_many"}
+TEMPLATE = {}  # the keys of `prepared` without their prefix; copying them is quicker
 
 
 @pytest.fixture(autouse=True)
@@ -29,6 +31,7 @@ def small_limits(monkeypatch):
     """Make a thread of a few checkpoints have pages, and values of several pieces."""
     monkeypatch.setattr(paging, "FLUSH_BYTES", 100)
     monkeypatch.setattr(layout, "PIECE_BYTES", 5000)
+    TEMPLATE.clear()  # each test's virtual world draws the same random names again
 
 
 class Died(Exception):
@@ -41,11 +44,15 @@ def large(letter):
 
 async def prepared(client):
     """Return a checkpointer whose thread "t" has pages, shared large values and a subgraph."""
-    saver = DynamoRaySaver(client, prefix=new_prefix())
-    await saver.aput(on(checkpoint_ns="sub"), checkpoint_of(x=1), {}, {})
-    await step(saver, metadata={"run_id": "first"}, kept=large("k"), changed=large("a"))
-    await step(saver, changed=large("b"))
-    return saver
+    if not TEMPLATE:
+        saver = DynamoRaySaver(client, prefix="_")
+        await saver.aput(on(checkpoint_ns="sub"), checkpoint_of(x=1), {}, {})
+        await step(saver, metadata={"run_id": "first"}, kept=large("k"), changed=large("a"))
+        await step(saver, changed=large("b"))
+        TEMPLATE.update({key[1:]: found.value async for key, found in client.exact.scan("_/")})
+    prefix = new_prefix()
+    await client.exact.put_many({prefix.encode() + key: value for key, value in TEMPLATE.items()})
+    return DynamoRaySaver(client, prefix=prefix)
 
 
 async def put_writes(saver):
@@ -62,6 +69,8 @@ OPERATIONS = {
     "delete_for_runs": lambda saver: saver.adelete_for_runs(["first"]),
     "copy_thread": lambda saver: saver.acopy_thread("t", "u"),
 }
+# This sweeps without changing the head, so a run does not notice it.
+RIVALS = OPERATIONS | {"sweep": lambda saver: saver.adelete_for_runs(["no such run"])}
 
 
 async def both_threads(saver):
@@ -72,7 +81,7 @@ async def outcome_of(client, *operations):
     saver = await prepared(client)
     for name in operations:
         with suppress(ThreadConflictError):
-            await OPERATIONS[name](saver)
+            await RIVALS[name](saver)
     return await both_threads(saver)
 
 
@@ -165,6 +174,7 @@ def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path)
     ("slow", "fast"),
     [
         ("put", "prune"),
+        ("put", "sweep"),
         ("put", "delete_thread"),
         ("put", "put_writes"),
         ("prune", "put"),
@@ -185,7 +195,7 @@ def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast
                 saver = await prepared(client)
 
                 async def overtake(request, args, send, saver=saver):
-                    await OPERATIONS[fast](saver)
+                    await RIVALS[fast](saver)
                     return await send()
 
                 fault = Fault(overtaken := twin(saver), index, overtake)
@@ -193,7 +203,7 @@ def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast
                     await OPERATIONS[slow](overtaken)
                     expected = in_turn
                 except ThreadConflictError:
-                    assert fast != "prune", "a prune must not disturb a run"
+                    assert fast not in ("prune", "sweep"), "a cleanup must not disturb a run"
                     expected = [alone]
                 if not fault.has_struck:
                     break
@@ -266,9 +276,45 @@ def test_listing_that_is_overtaken_by_a_removal_returns_each_survivor_once(tmp_p
     run(scenario())
 
 
+def test_subgraph_is_found_although_a_prune_moves_its_page(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            saver = await prepared(client)
+
+            async def prune(request, args, send):
+                await saver.aprune(["t"])
+                return await send()
+
+            fault = Fault(reader := twin(saver), 0, prune, {"keys"})
+            assert (await reader.aget(on(checkpoint_ns="sub")))["channel_values"] == {"x": 1}
+            assert fault.has_struck
+
+    run(scenario())
+
+
+def test_prune_keeps_what_a_live_run_commits_while_an_outcome_is_unknown(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as (_, client):
+            saver = await prepared(client)
+            live = (await saver.aget_tuple(on())).config
+            await saver.aput_writes(live, [("x", 1)], "early")
+
+            async def time_out(request, args, send):
+                await send()
+                await saver.aput_writes(live, [("x", 2)], "late")
+                raise OperationTimeoutError(2, 1, True)
+
+            Fault(pruner := twin(saver), 0, time_out, {"put"})
+            await pruner.aprune(["t"])
+            (latest,) = [one async for one in saver.alist(on(checkpoint_ns=""))]
+            assert latest.pending_writes == [("early", "x", 1), ("late", "x", 2)]
+
+    run(scenario())
+
+
 def test_run_continues_while_a_node_is_killed(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as (cluster, client):
+        async with serving(tmp_path, CLUSTER) as (cluster, client):
             saver = await prepared(client)
 
             async def kill(request, args, send):
