@@ -78,8 +78,9 @@ class Call:
         self.answer(None)
 
     def answer(self, reply):
+        resume = self._coroutine.throw if isinstance(reply, Exception) else self._coroutine.send
         try:
-            self.request = self._coroutine.send(reply)
+            self.request = resume(reply)
         except StopIteration:
             self.request = None
 

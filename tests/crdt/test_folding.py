@@ -182,6 +182,18 @@ def test_pruned_writer_keeps_its_entries(copies):
     assert copies.shows(0) == {"milk"}
 
 
+def test_writer_that_the_clock_still_has_is_not_forgotten(copies):
+    writers = []
+    for node in range(3):
+        copies.converge()
+        fold_at(copies, node)
+        writers.append(writer_at(copies, node))
+    copies.step(Call(copies.set.add("later")), 1)  # the reservation keeps its writer in the clock
+    copies.prune()
+    fold_at(copies, 2)
+    assert sorted(copies.value(2).parts) == writers[1:]
+
+
 def test_removal_after_the_pruning_is_remembered_until_the_next_pruning(copies, either_way):
     writer = pruned_with_an_item(copies)
     fold_at(copies, 1)
@@ -237,6 +249,19 @@ def test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back(copies
     copies.prune()
     fold_at(copies, 0)
     copies.finish(paused, 0)
+    assert copies.shows(0) == {"milk"}
+
+
+def test_limit_backup_from_before_the_pruning_brings_an_item_back(copies):
+    copies.run(copies.set.add("milk"))
+    backup = copies.states[0]
+    copies.restart(0)
+    copies.run(copies.set.clear())
+    copies.receive(0, backup)
+    assert copies.shows(0) == set()
+    copies.prune()
+    fold_at(copies, 0)
+    copies.receive(0, backup)
     assert copies.shows(0) == {"milk"}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError
+from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError, ValueTooLargeError
 from dynamo_ray.core.crdt.header import header
 from dynamo_ray.core.crdt.value import Kind
 from tests.crdt.model import Call
@@ -30,6 +30,29 @@ def test_repeated_removal_does_not_depend_on_the_first_attempt(copies, either_wa
     copies.step(again, 0)
     copies.finish(again, 1)
     assert copies.shows(1, 2) == {"eggs"}
+
+
+def test_repeated_remove_raises_key_error(copies, either_way):
+    copies.run(copies.set.update(["milk", "eggs"]))
+    copies.run(copies.set.remove("milk"))
+    with pytest.raises(KeyError):
+        copies.run(copies.set.remove("milk"))
+
+
+def test_removal_without_a_match_writes_nothing_to_a_large_value(copies):
+    copies.run(copies.set.update(range(5000)))
+    before = copies.states[0]
+    copies.run(copies.set.discard("absent"))
+    assert copies.states[0] == before
+
+
+def test_removal_without_a_match_succeeds_if_its_fold_is_too_large(copies):
+    copies.run(copies.set.add("milk"))
+    call = Call(copies.set.discard("absent"))
+    copies.step(call, 0)
+    assert call.request.is_fold
+    call.answer(ValueTooLargeError(10, 20))
+    assert call.request is None
 
 
 @on_cluster(value_bytes=1000, sibling_bytes=1000)
