@@ -25,6 +25,8 @@ from dynamo_ray.client.session import Session
 from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.messages import long_polls
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.native import module
 from dynamo_ray.server import coordinator, node
@@ -119,7 +121,7 @@ def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
             began = runtime.monotonic()
             task = await waiting(exact, after=(await writer.put("k", b"", ttl_s=8)).version)
             before = requests(cluster)
-            assert not (await task).found
+            assert not (await asyncio.wait_for(task, 10)).found
             assert 8.16 < runtime.monotonic() - began < 8.16 + PROMPT_S
             assert requests(cluster) - before <= 2
 
@@ -147,9 +149,10 @@ def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
             await until(lambda: watched_at_nodes(cluster) == 3 * 1200)
             assert watched(cluster) == 1200
             assert await requests_in(cluster, 12) == 0
-            for server in cluster.coordinators.values():
-                assert server.in_flight == 0
-                await until(lambda: all(p.connection.is_idle for p in server.peers.values()), 0.5)  # noqa: B023
+            servers = cluster.coordinators.values()
+            assert not any(server.in_flight for server in servers)
+            peers = [peer for server in servers for peer in server.peers.values()]
+            await until(lambda: all(peer.connection.is_idle for peer in peers), 0.5)
             await writer.put("k7", b"v")
             await asyncio.sleep(PROMPT_S)
             assert [i for i, task in enumerate(tasks) if task.done()] == [7, 1207]
@@ -236,6 +239,40 @@ def test_wait_is_idle_again_after_a_fault_and_then_wakes_promptly(tmp_path, faul
             assert await requests_in(cluster, 3) == 0
             await writer.put("k", b"new")
             assert (await asyncio.wait_for(task, PROMPT_S)).value == b"new"
+
+    run(story())
+
+
+def test_wait_for_an_absent_key_follows_its_partition(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, exact, writer):
+            task = await waiting(exact)
+            await all_slots_move(cluster)
+            await writer.put("k", b"v")
+            assert (await asyncio.wait_for(task, 1.1)).found
+
+    run(story())
+
+
+def test_change_between_the_read_and_the_watch_is_not_missed(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, _, writer):
+            client = await cluster.connect()
+            client._shared.waits._machine._retry_at = runtime.monotonic() + 1
+            task = await waiting(client.exact)
+            await writer.put("k", b"v")
+            assert not watched(cluster) and not task.done()
+            assert (await asyncio.wait_for(task, 0.5 + PROMPT_S)).found
+
+    run(story())
+
+
+def test_poll_through_ray_does_not_occupy_a_thread_of_the_actor(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, _, _):
+            poll, replies = ClientPoll(bytes(16), 1, True, [b"k"], [0]), []
+            cluster.coordinators["c1"].submit(poll.KIND, [0, *to_fields(poll)], replies.append)
+            assert [reply.pause_ms for reply in replies] == [200] and watched(cluster) == 1
 
     run(story())
 

@@ -86,6 +86,16 @@ def test_both_ends_agree_on_the_watches_after_any_order_of_events():
         assert not link.wanted and link.far._bytes == 0, seed
 
 
+def test_overtaken_notice_does_not_end_a_watch_that_was_added_again():
+    near, watch = Subscription(ID, Poll), (b"k", 1)
+    for change in (near.add, near.remove, near.add):
+        change(watch)
+        if (number := near.next_poll().number) == 2:
+            near.on_notices(number, Notices())
+    assert near.on_notices(1, Notices([b"k"], [1])) == []
+    assert near.on_notices(3, Notices([b"k"], [1])) == [watch]
+
+
 def test_watches_of_a_dropped_subscriber_are_removed_in_steps(monkeypatch):
     monkeypatch.setattr(long_polls, "DROPS_PER_TICK", 1000)
     link = Link()
