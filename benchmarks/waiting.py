@@ -14,6 +14,7 @@ import asyncio
 import gc
 import sys
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from statistics import median, quantiles
 from time import perf_counter, process_time
 from typing import Any
@@ -21,6 +22,7 @@ from typing import Any
 from benchmarks.alone import SERVE, Apart, resident_bytes, run_members, serve
 from dynamo_ray.client.exact import AsyncExactKeys
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.node import NodeServer
 
 POLL_S = 1.0
@@ -36,7 +38,9 @@ async def wait(exact: AsyncExactKeys, key: bytes, phase: float) -> None:
 
 async def poll(exact: AsyncExactKeys, key: bytes, phase: float) -> None:
     await asyncio.sleep(phase * POLL_S)
-    while not (await exact.get(key)).found:
+    while True:
+        with suppress(DynamoError):  # enough pollers overload the cluster
+            await exact.get(key)
         await asyncio.sleep(POLL_S)
 
 

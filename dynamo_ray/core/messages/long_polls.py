@@ -27,7 +27,7 @@ UNHELD_PAUSE_MS = 200  # between the polls of a subscriber whose polls cannot be
 MAX_POLLS = 2  # one is held, and the next one replaces it
 PAGE_BYTES = 64 * 1024  # of the keys in each list of a message
 MAX_BYTES = 256 * 1024 * 1024  # of all subscribers and watches at one member
-ENTRY_BYTES = 1500  # of each, besides its key
+ENTRY_BYTES = 1000  # of each, besides its key
 DROPS_PER_TICK = 10_000
 LOST = Notices(is_lost=True)
 
