@@ -6,7 +6,9 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from . import render
 from .exits import CommandError, Exit, UsageError
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
 # Timeout for existence checks whose only purpose is a more helpful message.
 PROBE_S = 1.0
+ExactKey = Annotated[str, typer.Argument(metavar="KEY", help="The exact key, as text.")]
 
 
 def check_kind(
@@ -109,14 +112,10 @@ async def add(
 
 
 async def renew(
-    key: Key,
+    key: ExactKey,
     target: Target,
-    ttl: float = option(
-        "The value expires after this time.",
-        default=...,
-        metavar="SECONDS",
-        min=0.001,
-        max=TTL_MAX_S,
+    ttl: float = argument(
+        "The new lifetime.", default=..., metavar="SECONDS", min=0.001, max=TTL_MAX_S
     ),
     if_version: int | None = IF_VERSION,
     timeout: float = TIMEOUT,
@@ -139,7 +138,7 @@ async def renew(
 
 
 async def wait(
-    key: Key,
+    key: ExactKey,
     target: Target,
     after: int = option(
         "The version that you know. With 0, wait until the key has a value.",

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from . import render
+from .exact import ExactKey
 from .exits import CommandError, Exit, UsageError
 from .options import EMPTY, TIMEOUT, Target, key_bytes, option
 from .reach import connected
@@ -38,7 +39,7 @@ FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 async def lock(
-    key: Annotated[str, typer.Argument(metavar="KEY", help="The exact key, as text.")],
+    key: ExactKey,
     target: Target,
     words: Annotated[
         list[str], typer.Argument(metavar="COMMAND", help="The command to run, after --."), EMPTY
