@@ -69,11 +69,11 @@ def problem_of(siblings: list[Shown]) -> str:
 
 
 def _shown(sibling: Sibling) -> Shown:
-    from dynamo_ray.client.results import contents_of
+    from dynamo_ray.client.crdt.contents import shared_contents
     from dynamo_ray.errors import WrongTypeError
 
     try:
-        contents = contents_of(sibling.value)
+        contents = shared_contents(sibling.value)
     except WrongTypeError as error:
         return Shown(sibling, True, problem=str(error))
     if contents is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
@@ -202,7 +203,7 @@ class Batch:
     def _set_timer(self) -> None:
         ends_at = self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
         due = max(ends_at, self._loop.time() + 0.001)
-        self._timer = self._loop.call_at(due, self._expire, due)
+        self._timer = self._loop.call_at(due, self._expire, due, context=Context())
 
     def _expire(self, due: float, stall_s: float = STALL_S) -> None:
         waiting, now, late = self._waiting, self._loop.time(), 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, Protocol
 
@@ -131,7 +132,7 @@ class Request:
         self._ends_at = loop.time() + timeout_s + GRACE_S
         self._patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
         waits_s = self._patience_s if sent_to is None else 0.0  # the caller has waited already
-        self._timer = loop.call_later(waits_s, self._check_alive)
+        self._timer = loop.call_later(waits_s, self._check_alive, context=Context())
         pool.begun()
         effects = self._attempts.start()
         if first is not None:

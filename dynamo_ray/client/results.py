@@ -30,9 +30,6 @@ from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes, resolver_of
 CONCURRENT = b""
 """The context for a put that adds a sibling and replaces nothing (rule put-modes)."""
 
-# What merging or decoding raises if a shared value is damaged. Includes WrongTypeError.
-_UNREADABLE = (ValueError, TypeError, IndexError, OverflowError)
-
 
 class Written(NamedTuple):
     """The result of a successful put or delete. Pass its `context` to the key's next put."""
@@ -249,24 +246,12 @@ def folded(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple
         # Even a single sibling is rewritten, because a fold records details of its own key's clock.
         value = merged_payload(one.value for one in shared)
         shared_contents(value)
-    except _UNREADABLE:
+    except WrongTypeError:
         return siblings
     if max_bytes is not None and len(value) > max_bytes:
         return siblings
     merged = Sibling(value, max(one.wall_ms for one in shared))
     return (merged, *(sibling for sibling in siblings if not is_shared(sibling.value)))
-
-
-def contents_of(value: bytes) -> Any:
-    """Return `shared_contents(value)`, but raise only WrongTypeError, whatever the damage is."""
-    try:
-        return shared_contents(value)
-    except WrongTypeError:
-        raise
-    except _UNREADABLE:
-        raise WrongTypeError(
-            "the key's shared value is damaged; restore it from a backup, or delete the key"
-        ) from None
 
 
 def _shown(values: Sequence[bytes]) -> str:

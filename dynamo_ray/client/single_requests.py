@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -146,7 +147,7 @@ class SingleRequests:
         self._schedule_poll(connection, channel)
 
     def _schedule_poll(self, connection: Connection, channel: Channel) -> None:
-        self._traffic.loop.call_later(POLL_S, self._poll, connection, channel)
+        self._traffic.loop.call_later(POLL_S, self._poll, connection, channel, context=Context())
 
     def _poll(self, connection: Connection, channel: Channel) -> None:
         sender: Any = connection.interceptor

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -23,7 +24,9 @@ class UpdateLock:
     def __init__(self, turns: UpdateQueue, key: bytes) -> None:
         self._turns = turns
         self._key = key
-        self._timer: asyncio.TimerHandle | None = turns.loop.call_later(HOLD_S, self.end)
+        self._timer: asyncio.TimerHandle | None = turns.loop.call_later(
+            HOLD_S, self.end, context=Context()
+        )
 
     def end(self) -> None:
         if self._timer is not None:

@@ -22,7 +22,8 @@ from dynamo_ray.client.bulk_write import (
     WriteOptions,
     write_all,
 )
-from dynamo_ray.client.results import contents_of, shown_at
+from dynamo_ray.client.crdt.contents import shared_contents
+from dynamo_ray.client.results import shown_at
 from dynamo_ray.client.rows import (
     Key,
     bool_of,
@@ -322,7 +323,7 @@ def _decoded(codec: str, value: Any) -> Any:
     if not (isinstance(value, bytes) and is_shared(value)):
         return codec_named(codec).decode(value)
     try:
-        return contents_of(value)
+        return shared_contents(value)
     except WrongTypeError:
         return value
 
@@ -404,7 +405,7 @@ def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) ->
 
 def _is_readable(shared: bytes) -> bool:
     try:
-        contents_of(shared)
+        shared_contents(shared)
     except WrongTypeError:
         return False
     return True

@@ -16,6 +16,7 @@ import asyncio
 import socket
 import sys
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from typing import Any, NamedTuple, Protocol, cast
 
 from dynamo_ray import runtime
@@ -585,7 +586,8 @@ class Connection(asyncio.Protocol):
     def _set_timer(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, self._expire_calls)
+        # A timer, even a cancelled one, would keep the caller's context variables alive.
+        self._timer = self._loop.call_later(delay_s, self._expire_calls, context=Context())
 
     def _expire_calls(self) -> None:
         self._timer = None
@@ -597,7 +599,9 @@ class Connection(asyncio.Protocol):
 
     def _watch_stall(self) -> None:
         unsent, acked = self._transport.get_write_buffer_size(), bytes_acked(self._transport)
-        self._stall = self._loop.call_later(self._options.stall_s, self._on_stall, unsent, acked)
+        self._stall = self._loop.call_later(
+            self._options.stall_s, self._on_stall, unsent, acked, context=Context()
+        )
 
     def _on_stall(self, unsent: int, acked: int) -> None:
         self._stall = None
