@@ -409,9 +409,7 @@ class AsyncClient:
 
     def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
         ttl_ms_of(ttl_s)
-        opened = CrdtKey(self, key_bytes(key), kind, ttl_s)
-        self._opened.add(opened.key)
-        return opened
+        return CrdtKey(self, key_bytes(key), kind, ttl_s)
 
     async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
         """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple, Unpack, overload
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.exact_operations import ExactResult, ForgottenError, found_of
-from dynamo_ray.client.first_seen import Call, SeenSet, prepare_call
+from dynamo_ray.client.first_seen import Call, SeenSet, checked_text, prepare_call
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
@@ -393,7 +393,7 @@ class AsyncExactKeys:
         """
         shared, _, _ = self._prepare(timeout_s)
         exact = AsyncExactKeys(lambda _: self._prepare(timeout_s))
-        await SeenSet(exact, shared.session, key_bytes(name), TimeBudget(None)).forget()
+        await SeenSet(exact, shared.session, checked_text("name", name), TimeBudget(None)).forget()
 
     def keys(
         self,

@@ -7,7 +7,7 @@ deletes the id first, so a log that is only partly deleted is never used.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from operator import index
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -30,6 +30,8 @@ from dynamo_ray.errors import (
     BadRequestError,
     ConditionFailedError,
     OperationTimeoutError,
+    OverloadedError,
+    UnavailableError,
     WrongTypeError,
 )
 
@@ -43,6 +45,7 @@ PAUSE_S = 0.05
 DELETE_KEYS = 1000
 MAX_UNFINISHED = 10_000
 REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
+NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
 TOO_OLD = "first_seen needs coordinators of a later release; run `dynamo-ray upgrade`"
 
 _PROCESS = runtime.random_bytes(PROCESS_BYTES)
@@ -58,18 +61,28 @@ class Call(NamedTuple):
 
 
 def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> Call:
-    digests = _digests_of(keys)
+    digests, name = _digests_of(keys), checked_text("name", name)
     if call_id is not None:
-        call_id = key_bytes(call_id)
-        return Call(key_bytes(name), digests, named_claimant(call_id), call_id)
+        call_id = checked_text("call_id", call_id)
+        return Call(name, digests, named_claimant(call_id), call_id)
     run, call = current_run(), runtime.random_bytes(CALL_BYTES)
     task, attempt = run or (runtime.random_bytes(CALL_BYTES), 0)
-    return Call(key_bytes(name), digests, claimant(task, attempt, _PROCESS, call), run)
+    return Call(name, digests, claimant(task, attempt, _PROCESS, call), run)
+
+
+def checked_text(argument: str, given: Any) -> bytes:
+    if not isinstance(given, str | bytes):
+        raise WrongTypeError(f"{argument} must be str or bytes, not {type(given).__name__}")
+    return key_bytes(given)
 
 
 def _digests_of(keys: Any) -> list[bytes]:
-    if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
+    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
         raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
+    if isinstance(keys, Mapping) or hasattr(keys, "columns"):  # iterating gives the column names
+        raise WrongTypeError(
+            f"keys must be a sequence, not {type(keys).__name__}; pass one column of the batch"
+        )
     # Arrays of Arrow, NumPy and pandas convert their elements much faster than a loop would.
     convert = getattr(keys, "to_pylist", None) or getattr(keys, "tolist", None)
     return list(map(_digest, convert() if convert else keys))
@@ -111,18 +124,20 @@ class SeenSet:
     ) -> None:
         self._exact, self._session, self._budget = exact, session, budget
         self._id_key = ID_PREFIX + name
+        if (excess := len(self._id_key) - session.settings.limits.key_bytes) > 0:
+            raise BadRequestError(f"the set's name is {excess} bytes too long; use a shorter one")
+        self._may_have_claimed = False
         self._logs = b"%b%b:" % (LOG_PREFIX, blake2b(name, digest_size=16).hexdigest().encode())
 
     async def first_seen(self, call: Call, usual_s: float) -> list[bool]:
         distinct = list(dict.fromkeys(call.digests))
-        while True:
-            before = await self._read_id()
-            if before.value is None:
-                before = await self._create_id()
-            flags = await self._claim_all(before, call.claimant, distinct, usual_s)
-            if (await self._read_id()).version == before.version:
-                break
-            await self._delete_old_logs()  # the set was forgotten meanwhile
+        try:
+            flags = await self._claim_in_current_set(call.claimant, distinct, usual_s)
+        except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
+            if not self._may_have_claimed:
+                raise
+            cause = str(error).partition("; ")[0]  # its advice would deny the claim
+            raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
         if len(distinct) == len(call.digests):
             return list(map(bool, flags))
         unanswered = dict(zip(distinct, flags, strict=True))
@@ -131,6 +146,18 @@ class SeenSet:
     async def forget(self) -> None:
         await self._exact.delete(self._id_key)
         await self._delete_old_logs()
+
+    async def _claim_in_current_set(
+        self, claimant: bytes, digests: list[bytes], usual_s: float
+    ) -> bytes:
+        while True:
+            before = await self._read_id()
+            if before.value is None:
+                before = await self._create_id()
+            flags = await self._claim_all(before, claimant, digests, usual_s)
+            if (await self._read_id()).version == before.version:
+                return flags
+            await self._delete_old_logs()  # the set was forgotten meanwhile
 
     async def _read_id(self) -> ExactFound:
         with self._budget.step() as left_s:
@@ -183,14 +210,16 @@ class SeenSet:
             )
             if isinstance(reply, Claimed):
                 if reply.flags is not None:
+                    self._may_have_claimed |= any(reply.flags)
                     return reply.flags
                 problem = "the coordinator is still loading the keys that were seen so far"
                 if left_s is None:
                     ends_at = runtime.monotonic() + TIME_OUTS * usual_s
                 continue
             if channel is not None and isinstance(reply, Refused):
-                problem = reply.text or problem
+                problem = reply.text or NO_MAJORITY
                 self._on_refused(channel, reply, too_old)
+            self._may_have_claimed |= channel not in (None, *too_old)
             await asyncio.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
 

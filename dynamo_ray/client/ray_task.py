@@ -10,6 +10,10 @@ NO_TASK = (
     "first_seen cannot recognise a rerun in this thread, because Ray does not know it as part of a"
     " task; call it from the task's own thread (in Ray Data, from a function), or pass call_id"
 )
+DATA_RETRIES = (
+    "first_seen cannot recognise the retries of DataContext.retried_map_errors, because they are no"
+    " new run of the task; pass call_id, or let Ray retry the task with retry_exceptions"
+)
 
 
 class Run(NamedTuple):
@@ -28,6 +32,9 @@ def current_run() -> Run | None:
     if not context.get_task_name():  # Ray makes up a task id for such a thread
         warnings.warn(NO_TASK, RuntimeWarning, stacklevel=4)
         return None
+    data = sys.modules.get("ray.data")
+    if data is not None and getattr(data.DataContext.get_current(), "retried_map_errors", None):
+        warnings.warn(DATA_RETRIES, RuntimeWarning, stacklevel=4)
     # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
     task = f"{context.get_session_name()}/{context.get_task_id()}"
     return Run(task.encode(), context.worker.core_worker.get_current_task_attempt_number())

@@ -194,3 +194,13 @@ async def test_addition_whose_fold_may_be_applied_is_not_reported_as_failed(
 async def test_async_values_have_no_truth_value(cluster, client):
     with pytest.raises(TypeError, match="await a read"):
         bool(client.shared_flag("flag"))
+
+
+@on_cluster()
+async def test_plain_put_is_refused_again_once_a_deleted_key_is_shared_again(cluster, client):
+    cart = client.shared_set("cart")
+    await cart.read()
+    await client.delete("cart")
+    await cart.add("milk")
+    with pytest.raises(TypeError, match="holds a shared set"):
+        await client.put("cart", b"plain")

@@ -64,7 +64,7 @@ def test_set_behaves_like_a_python_set(client, key):
         isdisjoint""".split()
     calls = [(name, [rng.choice(items)]) for name in with_item * 12]
     calls += [(name, [set(rng.sample(items, rng.randrange(6)))]) for name in with_set * 4]
-    calls += [("clear", []), ("__len__", [])] * 3
+    calls += [("clear", []), ("__len__", []), ("copy", [])] * 3
     rng.shuffle(calls)
     for name, arguments in calls:
 
@@ -96,6 +96,7 @@ def test_dict_behaves_like_a_python_dict(client, key):
                 ("pop", field, None),
                 ("__or__", {"z": 1}),
                 ("__len__",),
+                ("copy",),
                 ("clear",),
             ]
         )
@@ -121,6 +122,8 @@ def test_set_in_a_field_changes_item_by_item(client, key):
     user = client.shared_dict(key)
     user.update(name="Ada", tags="not a set yet")
     tags = user.set("tags")
+    with pytest.raises(WrongTypeError, match="'tags' holds no set"):
+        tags.read()
     tags.update(["new", "admin"])
     tags.discard("new")
     assert user == {"name": "Ada", "tags": {"admin"}}
@@ -230,6 +233,19 @@ def test_plain_value_is_refused_and_stays_readable(client, key):
     client.shared_dict(key).delete_key()
     client.shared_dict(key)["a"] = 1
     assert client.shared_dict(key) == {"a": 1}
+
+
+def test_put_repairs_a_plain_value_that_an_addition_has_hit(client, key):
+    client.put(key, b"plain")
+    client.shared_set(key).add("mistake")
+    client.put(key, b"plain")
+    assert client.get(key).values == (b"plain",)
+
+
+def test_oversized_addition_leaves_nothing_behind(client, key):
+    with pytest.raises(dynamo_ray.ValueTooLargeError, match="so large a collection"):
+        client.shared_set(key).add("x" * 2**20)
+    assert not client.get(key).found
 
 
 def test_plain_writes_of_a_shared_value_say_what_to_do(client, connect, key):

@@ -59,7 +59,10 @@ def test_first_occurrence_of_each_key_is_true_in_order(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("keys", ["abc", 7, ["a", None], [1.0], [True], [("a",)]])
+@pytest.mark.parametrize(
+    "keys",
+    ["abc", bytearray(2), 7, ["a", None], [1.0], [True], {"url": ["a"]}, pa.table({"url": ["a"]})],
+)
 def test_invalid_keys_are_refused_before_any_is_claimed(keys):
     with pytest.raises(WrongTypeError):
         first_seen.prepare_call(keys, "default", None)
@@ -119,6 +122,36 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, mon
         assert await exact.first_seen(["a", "b"]) == [False, False]
 
     ask_channel = first_seen.ask_channel
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_loss_of_a_majority_around_a_claim_is_an_unknown_outcome(tmp_path, monkeypatch, when):
+    async def scenario(cluster, exact):
+        async def kill_two_nodes(*arguments):
+            monkeypatch.undo()
+            reply = await first_seen.ask_channel(*arguments) if when == "after" else None
+            for name in ("n1", "n2"):
+                await cluster.kill_node(name)
+            return reply
+
+        monkeypatch.setattr(first_seen, "ask_channel", kill_two_nodes)
+        with pytest.raises(OperationTimeoutError, match="keys may have been claimed") as caught:
+            await exact.first_seen(["a"])
+        assert "coordinator" not in str(caught.value) and "nothing" not in str(caught.value)
+        await cluster.start_all()
+        assert await exact.first_seen(["a"]) == [True]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_invalid_names_are_reported_as_such(tmp_path):
+    async def scenario(cluster, exact):
+        with pytest.raises(WrongTypeError, match="call_id must be str or bytes"):
+            await exact.first_seen(["a"], call_id=3)
+        with pytest.raises(BadRequestError, match="name is 1 bytes too long"):
+            await exact.first_seen(["a"], name="x" * (1025 - len(first_seen.ID_PREFIX)))
+
     on_cluster(tmp_path, scenario)
 
 
@@ -234,22 +267,32 @@ def test_malformed_claim_is_rejected(fields):
         encoding.from_fields(ClientClaim.KIND, fields)
 
 
-def test_same_task_id_in_another_ray_cluster_is_another_task(monkeypatch):
-    def claimant_in(session):
-        core = SimpleNamespace(get_current_task_attempt_number=lambda: 0)
-        context = SimpleNamespace(
-            worker=SimpleNamespace(mode=1, core_worker=core),
-            get_task_name=lambda: "work",
-            get_task_id=lambda: "c8ef45cc",
-            get_session_name=lambda: session,
-        )
-        ray = SimpleNamespace(
-            is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
-        )
-        monkeypatch.setitem(sys.modules, "ray", ray)
-        return first_seen.prepare_call([], "default", None).claimant[:8]
+def claimant_in_a_task(monkeypatch, session, retried_map_errors=False):
+    core = SimpleNamespace(get_current_task_attempt_number=lambda: 0)
+    context = SimpleNamespace(
+        worker=SimpleNamespace(mode=1, core_worker=core),
+        get_task_name=lambda: "work",
+        get_task_id=lambda: "c8ef45cc",
+        get_session_name=lambda: session,
+    )
+    ray = SimpleNamespace(
+        is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
+    )
+    options = SimpleNamespace(retried_map_errors=retried_map_errors)
+    data = SimpleNamespace(DataContext=SimpleNamespace(get_current=lambda: options))
+    monkeypatch.setitem(sys.modules, "ray", ray)
+    monkeypatch.setitem(sys.modules, "ray.data", data)
+    return first_seen.prepare_call([], "default", None).claimant
 
-    assert claimant_in("one") == claimant_in("one") != claimant_in("two")
+
+def test_same_task_id_in_another_ray_cluster_is_another_task(monkeypatch):
+    one, again, two = (claimant_in_a_task(monkeypatch, name)[:8] for name in ("1", "1", "2"))
+    assert one == again != two
+
+
+def test_retries_of_ray_data_within_a_task_are_warned_about(monkeypatch):
+    with pytest.warns(RuntimeWarning, match="retried_map_errors"):
+        claimant_in_a_task(monkeypatch, "1", ["ValueError"])
 
 
 def test_stored_digests_are_unchanged():

@@ -10,6 +10,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client.crdt.contents import checked_fields, checked_items, checked_name, dict_of
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.core.crdt import entries
+from dynamo_ray.errors import WrongTypeError
 
 NO_DEFAULT: Any = object()
 
@@ -47,7 +48,14 @@ class AsyncSharedSet(_AsyncShared):
 
     async def read(self) -> frozenset[Any]:
         """Return all items, from one read."""
-        return entries.items_in((await self._key.read()).entries(), self._field)
+        value = await self._key.read()
+        items = entries.items_in(value.entries(), self._field)
+        if not items and self._field is not None:
+            if isinstance(entries.fields_in(value.entries()).get(self._field), bytes):
+                raise WrongTypeError(
+                    f"the field {self._field!r} holds no set; assign a set to it first"
+                )
+        return items
 
     async def contains(self, item: Any) -> bool:
         """Return whether the set contains `item`."""

@@ -125,6 +125,10 @@ class SharedSet(_Shared, MutableSet[Any]):
     issubset, issuperset = _on_snapshot("issubset"), _on_snapshot("issuperset")
     isdisjoint = _on_snapshot("isdisjoint")
 
+    def copy(self) -> set[Any]:
+        """Return the items as a plain set, from one read."""
+        return set(self.read())
+
     def add(self, value: Any) -> None:
         """Add an item. This does not depend on a read."""
         self._call("add", value)
@@ -213,6 +217,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     __eq__ = _on_snapshot("__eq__")
     __or__, __ror__ = _on_snapshot("__or__"), _on_snapshot("__ror__")
+    copy = _on_snapshot("copy")
 
     def keys(self) -> KeysView[str]:
         """Return the field names, from one read."""

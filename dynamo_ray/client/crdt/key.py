@@ -26,7 +26,7 @@ from dynamo_ray.core.crdt.folding import fold
 from dynamo_ray.core.crdt.header import header
 from dynamo_ray.core.crdt.names import BLOCK, reserved_dot
 from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, merge, removal
-from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.version import decode_clock
 from dynamo_ray.errors import (
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 TRIES = 12
 PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
+SHRINK = "remove enough items in one call, and use a key per item for larger collections"
 
 
 class Reservation(NamedTuple):
@@ -63,6 +64,7 @@ class CrdtKey(NamedTuple):
 
     async def read(self) -> Value:
         """Return the merge of the key's siblings. Raises WrongTypeError if it has another type."""
+        self.client._opened.add(self.key)
         found = await self.client.get(self.key)
         return _checked(merge(map(decode, found.values)), self.kind)
 
@@ -72,6 +74,11 @@ class CrdtKey(NamedTuple):
             raise BadRequestError(f"one call can add at most {BLOCK:,} items; use a key per item")
         if not edit.adds and edit.removes is None:
             return ()
+        # Checked before the reservation, which would stay behind.
+        size = len(encode(addition(self.kind, Dot(bytes(WRITER_BYTES), 1), edit.adds)))
+        if edit.adds and size > (limit := self.client.session.settings.limits.value_bytes):
+            raise TooLargeError(limit, size, "use a key per item for so large a collection")
+        self.client._opened.add(self.key)
         return await _Change(self, edit).run()
 
     async def delete(self) -> None:
@@ -242,9 +249,8 @@ def _explaining_size() -> Iterator[None]:
 class TooLargeError(ValueTooLargeError):
     """A shared value, or one change of it, is longer than the cluster allows."""
 
-    def __init__(self, limit: int, size: int) -> None:
+    def __init__(self, limit: int, size: int, advice: str = SHRINK) -> None:
         super().__init__(limit, size)
         self.args = (
-            f"the shared value would have {size:,} bytes but the limit is {limit:,}; remove enough"
-            " items in one call to get below it, and use a key per item for larger collections",
+            f"the shared value would have {size:,} bytes but the limit is {limit:,}; {advice}",
         )
