@@ -33,6 +33,20 @@ def test_an_exact_key_is_written_read_and_deleted(dr: Command) -> None:
     assert dr("get", "e-raw", "--exact").code == 3
 
 
+def test_renew_and_wait_follow_a_lease_until_it_expires(dr: Command) -> None:
+    assert dr("renew", "e-lease", "60").code == 10
+    unchanged = dr("wait", "e-lease", "--timeout", "1")
+    assert unchanged.code == 10 and "did not change within 1 s" in unchanged.err
+    dr("put", "e-lease", "me", "--exact")
+    assert dr("renew", "e-lease").code == 2
+    first = json.loads(dr("wait", "e-lease", "--timeout", "60", "--json").out)
+    assert first["value"] == "me"
+    version = int(dr("renew", "e-lease", "0.5", "--if-version", str(first["version"])).out)
+    assert version > first["version"]
+    ended = dr("wait", "e-lease", "--after", str(version), "--timeout", "60")
+    assert (ended.code, ended.out) == (0, b"0\n")
+
+
 def test_exact_and_ordinary_keys_have_separate_namespaces(dr: Command) -> None:
     dr("put", "e-both", "exact", "--exact")
     dr("put", "e-both", "ordinary")

@@ -41,7 +41,7 @@ class Level(IntEnum):
     REDIS = 7
     """Nodes run the operations on exact keys that Redis commands need (since release 0.7)."""
     MORE_EXACT = 8
-    """More operations on exact keys, such as renewals and waits (since release 0.8)."""
+    """More operations on exact keys, such as renewals and waits (since release 0.7)."""
 
 
 LATEST = max(Level)
