@@ -18,6 +18,7 @@ from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.replica.lives import DotAllocator
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import INCARNATION_BYTES, NODE_BYTES
 from dynamo_ray.core.versions.context import CLOCK_AT
@@ -51,7 +52,8 @@ class SteppedClient:
     """A client that suspends its caller at each request, until the test answers."""
 
     def __init__(self):
-        self._ids = count(1)
+        self._ids, self._opened = count(1), set()
+        self.session = types.SimpleNamespace(settings=Settings())
 
     async def get(self, key, timeout_s):
         return await _send(GET)
