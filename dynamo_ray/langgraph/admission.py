@@ -6,11 +6,11 @@ read it. That begins a new epoch, and the run may then commit until the next epo
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dynamo_ray.langgraph.records import Head
+from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Head
 
 # LangGraph's names for a caller's input, and for its special channels.
 NULL_TASK = "00000000-0000-0000-0000-000000000000"
@@ -53,6 +53,7 @@ class Write(NamedTuple):
     channel: str
     value: tuple[str, bytes]
     epoch: int
+    number: int  # of its entry in the log
 
 
 def position_of(head: Head) -> Position:
@@ -102,16 +103,27 @@ def effective_writes(writes: Iterable[Write]) -> list[Write]:
     return sorted(slots.values(), key=lambda write: (write.task_path, write.task_id, write.slot))
 
 
-def open_answer(writes: Iterable[Write]) -> Write | None:
-    """Return the answer to a checkpoint's interrupt on which a run is, or was, still working.
+def stored_answer(writes: Iterable[Write]) -> Write | None:
+    """Return the answer that a caller has given to a checkpoint's interrupt, if there is one."""
+    return next((one for one in writes if one.channel == RESUME and one.task_id == NULL_TASK), None)
 
-    A run has finished with its answer when a task has interrupted again or failed. A run's writes
-    may be stored in any order, so this compares epochs.
+
+def is_open(answer: Write, writes: Sequence[Write], head: Head) -> bool:
+    """Return whether a run is, or was when it died, still working on the answer.
+
+    A run has finished with its answer when a task has interrupted again or failed, or a subgraph
+    has finished a step. A run's writes may be stored in any order, so this compares epochs.
     """
-    answer, stops = None, []
-    for write in writes:
-        if write.channel == RESUME and write.task_id == NULL_TASK:
-            answer = write
-        elif write.channel in (INTERRUPT, ERROR):
-            stops.append(write.epoch)
-    return answer if answer and stops and max(stops) < answer.epoch else None
+    stops = [write.epoch for write in writes if write.channel in (INTERRUPT, ERROR)]
+    nested = [
+        entry.number
+        for entry in head.entries
+        if isinstance(entry, CheckpointEntry) and entry.namespace != ROOT
+    ]
+    has_moved_on = max([head.nested_pages.highest_number, *nested]) > answer.number
+    return bool(stops) and max(stops) < answer.epoch and not has_moved_on
+
+
+def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:
+    """Return whether a later run has asked a question that this answer was not meant for."""
+    return any(write.channel == INTERRUPT and write.epoch > answer.epoch for write in writes)

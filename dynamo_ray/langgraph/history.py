@@ -188,7 +188,7 @@ async def delta_history(
     histories: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
     decoder, remaining = Decoder(serde, snapshot), set(channels)
     while remaining and child.parent is not None:
-        parent = await snapshot.find(child.namespace, child.parent)
+        parent = await snapshot.find(child.namespace, child.parent, reads_ahead=True)
         if parent is None:
             if remaining.intersection(child.replays):
                 await snapshot.report_missing("a checkpoint")

@@ -7,21 +7,27 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph.records import Large
+from dynamo_ray.langgraph.records import Large, Paged
 
 LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
 PIECE_BYTES = 1_000_000
+MAX_PAGES = 10**12 - 1
 
 
 class Page(NamedTuple):
-    """What the key of a page says about its entries, which all belong to one namespace."""
+    """The facts that the key of a page holds. A page's entries all belong to one namespace.
+
+    Keys sort newest first. Each also bounds all earlier pages, so a reader can stop listing early.
+    """
 
     key: bytes
-    flush: int
+    position: int  # from 1; the root namespace has one count, and all others share a second
     last: int  # the greatest entry number
     lowest: bytes  # the range of checkpoint ids, as returned by `id_bound`
     highest: bytes
+    last_so_far: int  # `last` and `highest` over this page and all earlier ones
+    highest_so_far: bytes
 
 
 class ThreadKeys:
@@ -45,10 +51,13 @@ class ThreadKeys:
         start = b"%b%b/page/" % (self.data, area.encode())
         return start if namespace is None else start + shorten(namespace) + b"/"
 
-    def page(self, area: str, namespace: str, flush: int, last: int, ids: list[str]) -> bytes:
-        bounds = [id_bound(one) for one in ids]
-        lowest, highest = _escape_bytes(min(bounds)), _escape_bytes(max(bounds))
-        return b"%b%d/%d/%b/%b" % (self.pages(area, namespace), flush, last, lowest, highest)
+    def page(self, area: str, namespace: str, last: int, ids: list[str], so_far: Paged) -> bytes:
+        """Return the key of a page. `so_far` summarises it together with all earlier pages."""
+        lowest, highest, highest_so_far = (
+            _escape_bytes(id_bound(one)) for one in (min(ids), max(ids), so_far.highest_id)
+        )
+        facts = MAX_PAGES - so_far.total, last, lowest, highest, so_far.highest_number
+        return self.pages(area, namespace) + b"%012d/%d/%b/%b/%d/%b" % (*facts, highest_so_far)
 
     def values(self, area: str) -> bytes:
         return b"%b%b/value/" % (self.data, area.encode())
@@ -74,8 +83,11 @@ def heads_prefix(prefix: str) -> bytes:
 
 
 def parse_page(key: bytes) -> Page:
-    flush, last, lowest, highest = key.split(b"/")[-4:]
-    return Page(key, int(flush), int(last), unquote_to_bytes(lowest), unquote_to_bytes(highest))
+    inverted, last, lowest, highest, last_so_far, highest_so_far = map(
+        unquote_to_bytes, key.split(b"/")[-6:]
+    )
+    position = MAX_PAGES - int(inverted)
+    return Page(key, position, int(last), lowest, highest, int(last_so_far), highest_so_far)
 
 
 def parse_piece(key: bytes) -> tuple[int, int]:

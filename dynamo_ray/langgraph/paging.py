@@ -81,12 +81,13 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
     for namespace, entries in by_namespace.items():
         for page in _cut(entries):
             ids = [entry.id for entry in page]
-            key = keys.page(head.page_area, namespace, head.flush_count, page[-1].number, ids)
-            pages[key] = encode_page(page)
+            own = Paged(1, max(ids), page[-1].number)
             if namespace == ROOT:
-                root = root.plus(Paged(1, max(ids)))
+                so_far = root = root.plus(own)
             else:
-                nested = nested.plus(Paged(1, max(ids)))
+                so_far = nested = nested.plus(own)
+            key = keys.page(head.page_area, namespace, own.highest_number, ids, so_far)
+            pages[key] = encode_page(page)
     flushed = head._replace(
         entries=retained, flush_count=head.flush_count + 1, root_pages=root, nested_pages=nested
     )

@@ -59,13 +59,18 @@ Entry = CheckpointEntry | WritesEntry
 
 
 class Paged(NamedTuple):
-    """A summary of pages: how many there are, and the greatest checkpoint id in them."""
+    """A summary of pages: their count, and their greatest checkpoint id and entry number."""
 
     total: int = 0
     highest_id: str = ""
+    highest_number: int = 0
 
     def plus(self, other: Paged) -> Paged:
-        return Paged(self.total + other.total, max(self.highest_id, other.highest_id))
+        return Paged(
+            self.total + other.total,
+            max(self.highest_id, other.highest_id),
+            max(self.highest_number, other.highest_number),
+        )
 
 
 class Head(NamedTuple):

@@ -12,7 +12,9 @@ from typing import Any, cast
 
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.langgraph import admission, paging
+from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import Position, Refusal, position_of
+from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
 from dynamo_ray.langgraph.records import Body, CheckpointEntry, Entry, Head, WritesEntry
 from dynamo_ray.langgraph.snapshot import StaleSnapshotError
@@ -42,12 +44,13 @@ class Run:
 
     def __init__(self, thread: Thread, is_graph: bool = False) -> None:
         self.thread, self.is_graph = thread, is_graph
-        self.open_answer: tuple[str, tuple[str, bytes]] | None = None  # (checkpoint id, value)
+        self.open_answer: OpenAnswer | None = None
+        self.activity = Activity()
         self._id = random_name()
         self._turn: Turn | None = None
         self._state: State | None = None
         self._seen: Position | None = None
-        self._has_claimed = self._has_written = self._has_cleaned_up = False
+        self._has_claimed = self._has_cleaned_up = False
         self._has_delta_channels = False
         self._failure: DynamoError | None = None
         # By namespace: the latest checkpoint that has large values, and its channels' versions.
@@ -58,6 +61,10 @@ class Run:
         self._early: dict[Name, list[WritesEntry]] = {}
         # The page area in which each checkpoint was last known to exist; None while it is queued.
         self._known: dict[Name, str | None] = {}
+
+    @property
+    def has_read(self) -> bool:
+        return self._state is not None
 
     def observe(self, state: State, checkpoint: CheckpointEntry | None) -> None:
         """Record what the run has read. Its first read is the one that it must continue."""
@@ -99,14 +106,14 @@ class Run:
                 and await self.thread.turn_holder() != self._turn.token
             ):
                 raise self._turn.lost()
-        elif head.turn and await self.thread.turn_holder():
-            raise busy(self.thread.id)
+        elif head.turn or (head.is_empty and self.thread.ttl_s):
+            if await self.thread.turn_holder():
+                raise busy(self.thread.id)
 
-    def refuse_unless_begun(self, reason: Refusal) -> None:
-        """Refuse the run, unless it has already begun to write and so decides the outcome."""
+    def refuse(self, reason: Refusal) -> None:
+        """Make all further writes of the run fail."""
         with self._mutex:
-            if not self._has_written:
-                self._failure = ThreadMovedOnError(self.thread.id, reason.value)
+            self._failure = ThreadMovedOnError(self.thread.id, reason.value)
 
     async def add_checkpoint(self, entry: CheckpointEntry) -> CheckpointEntry:
         """Commit a checkpoint, and return it as it was stored."""
@@ -141,7 +148,6 @@ class Run:
     def _enqueue(self, *waiting: Waiting) -> Waiting:
         if self._failure is not None:
             raise copy.copy(self._failure)
-        self._has_written = True
         self._queue.extend(waiting)
         return waiting[-1]
 

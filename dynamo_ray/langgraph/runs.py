@@ -4,6 +4,7 @@ LangGraph's interface has no notion of a run, so it is derived from the config o
 
 - During an invocation, the config holds LangGraph's `Runtime`. Its `control` is one object for the
   graph and all its subgraphs, and its `stream_writer` lives exactly as long as the invocation.
+  Callers may share a control, so a context variable tells a subgraph's invocation apart.
 - `update_state` and direct callers pass on the config that they have read, so the thread id in
   that config carries the run. An extra entry would make configs of one checkpoint unequal.
 - Any other call is a run by itself.
@@ -13,13 +14,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary, ref
 
 from dynamo_ray.langgraph.run import Run
 from dynamo_ray.langgraph.thread import Thread
 
-RUNTIME, TASK_ID = "__pregel_runtime", "__pregel_task_id"
+RUNTIME, TASK_ID, DURABILITY = "__pregel_runtime", "__pregel_task_id", "__pregel_durability"
 
 
 class ThreadIdOfRun(str):
@@ -37,14 +40,26 @@ class ThreadIdOfRun(str):
         return str, (str(self),)
 
 
+@dataclass
+class Invocation:
+    """A call of a graph or subgraph. Only LangGraph's stream writer keeps it alive."""
+
+    run: Run
+    control: Any  # held so that its id stays unique
+
+
+# The latest outermost invocation. LangGraph copies the caller's context to the graph's nodes.
+_outermost: ContextVar[ReferenceType[Invocation]] = ContextVar("dynamo_ray_invocation")
+
+
 class Runs:
     """The runs of the invocations that are in progress."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
-        # stream_writer -> thread id -> (run, control). Holding the control keeps its id unique.
-        self._by_writer: WeakKeyDictionary[Any, dict[str, tuple[Run, Any]]] = WeakKeyDictionary()
-        self._by_control: WeakValueDictionary[tuple[int, str], Run] = WeakValueDictionary()
+        self._by_writer: WeakKeyDictionary[Any, dict[str, Invocation]] = WeakKeyDictionary()
+        self._by_control: WeakValueDictionary[tuple[int, str], Invocation] = WeakValueDictionary()
+        self._latest: WeakValueDictionary[str, Invocation] = WeakValueDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Runs, ()
@@ -61,21 +76,56 @@ class Runs:
             return thread_id.run
         return Run(thread)
 
+    def latest_on(self, thread: Thread) -> Run | None:
+        """Return the run of the thread's latest outermost invocation, if it is still going on."""
+        invocation = self._latest.get(thread.id)
+        return None if invocation is None else invocation.run
+
+    def begin(self, thread: Thread, configurable: Mapping[str, Any]) -> Run | None:
+        """Note that a graph reads the thread. Call this in the context of LangGraph's call.
+
+        If it is an outermost graph, return the run of an earlier one that is still going on.
+        """
+        invocation = None if is_nested(configurable) else self._invocation(thread, configurable)
+        if invocation is None:
+            return None
+        _outermost.set(ref(invocation))
+        with self._mutex:
+            earlier, self._latest[thread.id] = self.latest_on(thread), invocation
+        is_other = earlier is not None and earlier is not invocation.run and earlier.has_read
+        return earlier if is_other else None
+
     def of_invocation(self, thread: Thread, configurable: Mapping[str, Any]) -> Run | None:
+        invocation = self._invocation(thread, configurable)
+        return None if invocation is None else invocation.run
+
+    def _invocation(self, thread: Thread, configurable: Mapping[str, Any]) -> Invocation | None:
         runtime: Any = configurable.get(RUNTIME)
         control = getattr(runtime, "control", None)
         if control is None:
             return None
         with self._mutex:
-            runs = self._by_writer.setdefault(runtime.stream_writer, {})
-            if thread.id not in runs:
-                name = id(control), thread.id
-                run = self._by_control.get(name) if is_nested(configurable) else None
-                run = self._by_control[name] = run or Run(thread, is_graph=True)
-                runs[thread.id] = run, control
-            return runs[thread.id][0]
+            invocations = self._by_writer.setdefault(runtime.stream_writer, {})
+            if thread.id not in invocations:
+                parent = self._parent(thread, control) if is_nested(configurable) else None
+                run = Run(thread, is_graph=True) if parent is None else parent.run
+                invocations[thread.id] = Invocation(run, control)
+                if parent is None:
+                    self._by_control[id(control), thread.id] = invocations[thread.id]
+            return invocations[thread.id]
+
+    def _parent(self, thread: Thread, control: Any) -> Invocation | None:
+        reference = _outermost.get(None)
+        outer = None if reference is None else reference()
+        if outer is not None and outer.control is control and outer.run.thread.is_same(thread):
+            return outer
+        return self._by_control.get((id(control), thread.id))
 
 
 def is_nested(configurable: Mapping[str, Any]) -> bool:
     """Return whether a call comes from within a node, for instance from a subgraph."""
     return TASK_ID in configurable
+
+
+def writes_only_at_exit(configurable: Mapping[str, Any]) -> bool:
+    return configurable.get(DURABILITY) == "exit"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import math
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -23,15 +24,16 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph import garbage, history, rewriting, serializing
-from dynamo_ray.langgraph.admission import NULL_TASK, RESUME, Refusal, open_answer
+from dynamo_ray.langgraph import admission, garbage, history, rewriting, serializing
+from dynamo_ray.langgraph.admission import INTERRUPT, NULL_TASK, RESUME, Refusal, Write
+from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import connection_to
-from dynamo_ray.langgraph.errors import ThreadMovedOnError
+from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
 from dynamo_ray.langgraph.history import Listing, Query
 from dynamo_ray.langgraph.layout import check_prefix
-from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry
+from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry, Head
 from dynamo_ray.langgraph.run import Run
-from dynamo_ray.langgraph.runs import Runs, ThreadIdOfRun, is_nested
+from dynamo_ray.langgraph.runs import Runs, ThreadIdOfRun, is_nested, writes_only_at_exit
 from dynamo_ray.langgraph.serializing import Decoder
 from dynamo_ray.langgraph.snapshot import Snapshot
 from dynamo_ray.langgraph.thread import State, Thread, Threads
@@ -75,7 +77,13 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         _check_lifetime(ttl_s)
         if not isinstance(wait_s, int | float) or not wait_s >= 0:
             raise BadRequestError(f"wait_s must be 0 or more seconds, not {wait_s!r}")
-        return Turn(self._threads.named(thread_id), ttl_s, wait_s)
+        thread = self._threads.named(thread_id)
+
+        async def settle() -> None:
+            if run := self._runs.latest_on(thread):
+                await run.activity.settle(self._connection.sleep)
+
+        return Turn(thread, ttl_s, wait_s, settle)
 
     def get_next_version(self, current: int | float | str | None, channel: None) -> Any:
         """Count a channel's versions from 1, or continue the text that other checkpointers use."""
@@ -87,12 +95,19 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that the config names, or else the latest of its namespace."""
-        return self._connection.run(self._get_tuple(config))
+        return self._connection.run(self._get_tuple(config, self._begin(config)))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return await self._connection.arun(self._get_tuple(config))
+        return await self._connection.arun(self._get_tuple(config, self._begin(config)))
 
-    async def _get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+    def _begin(self, config: RunnableConfig) -> Run | None:
+        return self._runs.begin(self._address(config)[0], config["configurable"])
+
+    async def _get_tuple(
+        self, config: RunnableConfig, earlier: Run | None
+    ) -> CheckpointTuple | None:
+        if earlier is not None:  # this may be the answer to an interrupt that it is still storing
+            await earlier.activity.settle_if_interrupted(self._connection.sleep)
         thread, namespace, checkpoint_id = self._address(config)
         run = self._runs.for_reading(thread, config["configurable"])
         starts_graph = run.is_graph and not is_nested(config["configurable"])
@@ -108,12 +123,34 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             if entry is None:
                 return None
             run.offer_for_reuse(entry, tuples[0].checkpoint["channel_versions"])
-            if starts_graph and checkpoint_id is None:
-                answer = open_answer(Decoder(self.serde, snapshot).writes(entry))
-                run.open_answer = None if answer is None else (entry.id, answer.value)
+            if starts_graph and (checkpoint_id is None or entry is await snapshot.latest()):
+                writes = Decoder(self.serde, snapshot).writes(entry)
+                self._note_answer(run, config, tuples[0], writes, state.head)
+            if run.open_answer is not None:
+                run.open_answer.on_read(namespace, entry.id, tuples[0].pending_writes or ())
             return tuples[0]
 
         return await thread.reading(read)
+
+    def _note_answer(
+        self,
+        run: Run,
+        config: RunnableConfig,
+        found: CheckpointTuple,
+        writes: Sequence[Write],
+        head: Head,
+    ) -> None:
+        """Watch the run's use of the answer that it has found, or withhold that answer from it."""
+        answer = admission.stored_answer(writes)
+        if answer is None or found.pending_writes is None:
+            return
+        is_open = admission.is_open(answer, writes, head)
+        # A run that writes only at its end does not show which answers it has used.
+        is_unwatched = is_open and writes_only_at_exit(config["configurable"])
+        if is_unwatched or admission.is_outdated(answer, writes):
+            del found.pending_writes[writes.index(answer)]
+        elif is_open:
+            run.open_answer = OpenAnswer(self.serde, answer.value)
 
     def list(
         self,
@@ -202,7 +239,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint. Raises a ThreadConflictError if the run is refused."""
-        return self._connection.run(self._put(config, checkpoint, metadata, new_versions))
+        with self._writing(config):
+            return self._connection.run(self._put(config, checkpoint, metadata, new_versions))
 
     async def aput(
         self,
@@ -211,7 +249,9 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        return await self._connection.arun(self._put(config, checkpoint, metadata, new_versions))
+        with self._writing(config):
+            work = self._put(config, checkpoint, metadata, new_versions)
+            return await self._connection.arun(work)
 
     async def _put(
         self,
@@ -243,7 +283,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         task_path: str = "",
     ) -> None:
         """Store all of a task's writes or none. Raises the same errors as `put`."""
-        self._connection.run(self._put_writes(config, writes, task_id, task_path))
+        with self._writing(config, writes):
+            self._connection.run(self._put_writes(config, writes, task_id, task_path))
 
     async def aput_writes(
         self,
@@ -252,7 +293,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         task_id: str,
         task_path: str = "",
     ) -> None:
-        await self._connection.arun(self._put_writes(config, writes, task_id, task_path))
+        with self._writing(config, writes):
+            await self._connection.arun(self._put_writes(config, writes, task_id, task_path))
 
     async def _put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str
@@ -261,8 +303,11 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         if checkpoint_id is None:
             raise BadRequestError("writes belong to a checkpoint; put checkpoint_id in the config")
         run = self._runs.for_writing(thread, config["configurable"])
-        if task_id == NULL_TASK and namespace == ROOT:
-            self._check_answer(run, checkpoint_id, writes)
+        if run.open_answer is not None:
+            task = namespace, checkpoint_id, task_id
+            for answers in (value for channel, value in writes if channel == RESUME):
+                if not run.open_answer.permits(task, answers):
+                    run.refuse(Refusal.ANSWERED)
         if writes:
             entry = serializing.writes_entry(
                 self.serde, namespace, checkpoint_id, writes, task_id, path
@@ -270,15 +315,12 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             has_results = any(channel not in WRITES_IDX_MAP for channel, _ in writes)
             await run.add_writes(entry, may_end_step=has_results and task_id != NULL_TASK)
 
-    def _check_answer(
-        self, run: Run, checkpoint_id: str, writes: Sequence[tuple[str, Any]]
-    ) -> None:
-        """Refuse a run that answers an interrupt differently from a run that is still at work."""
-        if run.open_answer is None or run.open_answer[0] != checkpoint_id:
-            return
-        for channel, value in writes:
-            if channel == RESUME and not serializing.is_same(self.serde, run.open_answer[1], value):
-                run.refuse_unless_begun(Refusal.ANSWERED)
+    def _writing(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]] = ()
+    ) -> AbstractContextManager[None]:
+        run = self._runs.of_invocation(self._address(config)[0], config["configurable"])
+        interrupts = any(channel == INTERRUPT for channel, _ in writes)
+        return nullcontext() if run is None else run.activity.writing(interrupts)
 
     # ---- deleting and copying
 
@@ -341,10 +383,16 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             return garbage.survivors(entries, lambda one: one.number not in gone)
 
         threads = await self._threads.after(None) if doomed else []
+        busy = None
         while threads:
             for thread in threads:
-                await rewriting.prune(thread, others)
+                try:
+                    await rewriting.prune(thread, others)
+                except ThreadBusyError as error:  # the other threads need not wait for it
+                    busy = error
             threads = await self._threads.after(threads[-1])
+        if busy is not None:
+            raise busy
 
     def _address(self, config: RunnableConfig) -> tuple[Thread, str, str | None]:
         """Return the thread, the namespace and the checkpoint id that a config names."""

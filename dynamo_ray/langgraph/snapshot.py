@@ -8,16 +8,15 @@ from typing import NoReturn
 
 from dynamo_ray.langgraph.connection import Connection
 from dynamo_ray.langgraph.errors import UnreadableDataError
-from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound, parse_page
+from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound
+from dynamo_ray.langgraph.page_listing import PageListing
 from dynamo_ray.langgraph.paging import FLUSH_BYTES
 from dynamo_ray.langgraph.records import (
-    ROOT,
     Body,
     CheckpointEntry,
     Entry,
     Head,
     Large,
-    Paged,
     WritesEntry,
     decode_head,
     decode_page,
@@ -37,8 +36,10 @@ class Snapshot:
         self, connection: Connection, keys: ThreadKeys, head: Head, namespace: str | None = None
     ) -> None:
         self.head = head
-        self._connection, self._keys, self._namespace = connection, keys, namespace
-        self._unread: list[Page] | None = None  # newest first, once they have been listed
+        self._connection, self._keys = connection, keys
+        self._listing = PageListing(keys, head, namespace)
+        self._unread: list[Page] = []  # the listed pages, newest first
+        self._has_read_pages = False
         self._entries: dict[int, Entry] = {}
         self._checkpoints: dict[tuple[str, str], CheckpointEntry] = {}
         self._writes: dict[tuple[str, str], list[WritesEntry]] = {}
@@ -49,16 +50,19 @@ class Snapshot:
     async def latest(self) -> CheckpointEntry | None:
         """Return the checkpoint that was put last, whatever the clock of its writer said."""
         visible = [one for one in self._checkpoints.values() if not one.is_hidden]
-        found = visible if self._unread is None and visible else await self.older(1)
+        found = visible if visible and not self._has_read_pages else await self.older(1)
         return max(found, key=lambda one: one.number, default=None)
 
     async def older(self, most: int) -> list[CheckpointEntry]:
         """Return the next visible checkpoints, newest first; none when all have been returned."""
         found: list[CheckpointEntry] = []
         while len(found) < most:
-            unread = await self._unread_pages()
-            if unread and (not self._upcoming or -self._upcoming[0] < unread[0].last):
-                await self._read(unread[: min(most, READ_AHEAD_PAGES)])
+            at_hand = -self._upcoming[0] if self._upcoming else 0
+            listed = self._unread[0].last if self._unread else 0
+            if self._listing.last > max(at_hand, listed):
+                await self._list_more()
+            elif listed > at_hand:
+                await self._read(self._unread[: min(most, READ_AHEAD_PAGES)])
             elif self._upcoming:
                 entry = self._entries[-heapq.heappop(self._upcoming)]
                 current = self._checkpoints[entry.namespace, entry.id]
@@ -68,17 +72,28 @@ class Snapshot:
                 break
         return found
 
-    async def find(self, namespace: str, checkpoint_id: str) -> CheckpointEntry | None:
+    async def find(
+        self, namespace: str, checkpoint_id: str, reads_ahead: bool = False
+    ) -> CheckpointEntry | None:
         """Return a checkpoint by its id, even if it is hidden."""
-        await self.fetch([checkpoint_id])
+        await self.fetch([checkpoint_id], reads_ahead)
         return self._checkpoints.get((namespace, checkpoint_id))
 
-    async def fetch(self, ids: Sequence[str]) -> None:
-        """Read the pages that may hold these checkpoints or their writes."""
-        if ids and min(ids) <= self._paged().highest_id:
-            lowest, highest = min(map(id_bound, ids)), max(map(id_bound, ids))
-            pages = await self._unread_pages()
-            await self._read([p for p in pages if p.lowest <= highest and lowest <= p.highest])
+    async def fetch(self, ids: Sequence[str], reads_ahead: bool = False) -> None:
+        """Read the pages that may hold these checkpoints or their writes.
+
+        With `reads_ahead`, the same request also reads some of the pages before them.
+        """
+        if not ids:
+            return
+        lowest, highest = min(map(id_bound, ids)), max(map(id_bound, ids))
+        while not self._listing.is_finished and lowest <= self._listing.highest:
+            await self._list_more()
+        pages = [page for page in self._unread if page.lowest <= highest and lowest <= page.highest]
+        if pages and reads_ahead:
+            earlier = [page for page in self._unread if page.last < pages[-1].last]
+            pages += earlier[:READ_AHEAD_PAGES]
+        await self._read(pages)
 
     def writes_of(self, checkpoint: CheckpointEntry) -> list[WritesEntry]:
         """Return the writes of a checkpoint that has been fetched, in the order of the log."""
@@ -86,7 +101,9 @@ class Snapshot:
         return sorted(writes, key=lambda entry: entry.number)
 
     async def all_entries(self) -> list[Entry]:
-        await self._read(await self._unread_pages())
+        while not self._listing.is_finished:
+            await self._list_more()
+        await self._read(self._unread)
         return [self._entries[number] for number in sorted(self._entries)]
 
     async def load(self, bodies: Iterable[Body]) -> None:
@@ -112,25 +129,13 @@ class Snapshot:
             " restore its keys from a backup, or delete the thread"
         )
 
-    def _paged(self) -> Paged:
-        """Return the head's summary that includes this snapshot's pages."""
-        root, nested = self.head.root_pages, self.head.nested_pages
-        if self._namespace is None:
-            return root.plus(nested)
-        return root if self._namespace == ROOT else nested
-
-    async def _unread_pages(self) -> list[Page]:
-        if self._unread is None:
-            listed = []
-            if self._paged().total:
-                prefix = self._keys.pages(self.head.page_area, self._namespace)
-                listed = await self._connection.keys(prefix)
-                await self._check_current()  # a sweep may have removed pages during the listing
-            pages = [page for page in map(parse_page, listed) if page.flush < self.head.flush_count]
-            if self._namespace in (None, ROOT) and len(pages) != self._paged().total:
-                await self.report_missing("a page")
-            self._unread = sorted(pages, key=lambda page: -page.last)
-        return self._unread
+    async def _list_more(self) -> None:
+        listing = self._listing
+        listed = await self._connection.keys(listing.prefix, listing.after, listing.limit)
+        await self._check_current()  # a sweep may have removed pages during the listing
+        self._unread = sorted([*self._unread, *listing.add(listed)], key=lambda page: -page.last)
+        if listing.has_gap:
+            await self.report_missing("a page")
 
     async def _read(self, pages: Sequence[Page]) -> None:
         if not pages:
@@ -138,7 +143,8 @@ class Snapshot:
         found = await self._connection.get_many([page.key for page in pages], lambda _: FLUSH_BYTES)
         if len(found) < len(pages):
             await self.report_missing("a page")
-        self._unread = [page for page in self._unread or () if page.key not in found]
+        self._has_read_pages = True
+        self._unread = [page for page in self._unread if page.key not in found]
         for page in found.values():
             self._add(decode_page(page.value or b""))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, TypeVar
@@ -73,6 +74,8 @@ class DynamoRayStore(BaseStore):
         max_scanned: int = 10_000,
         ignore_query: bool = False,
     ) -> None:
+        if ttl is not None and not isinstance(ttl, Mapping):
+            raise WrongTypeError(f"ttl must be a TTLConfig; pass {{'default_ttl': {ttl!r}}}")
         self._connection = connection_to(client)
         self._prefix = layout.check_prefix(prefix)
         self._max_scanned, self._ignore_query = max_scanned, ignore_query
@@ -205,22 +208,23 @@ def _end_of_page(op: SearchOp | ListNamespacesOp) -> int:
 
 
 def _lifetime_s(op: PutOp) -> float | None:
-    if op.ttl is not None and not op.ttl > 0:
+    if op.ttl is not None and not 0 < op.ttl < math.inf:
         raise BadRequestError(f"ttl must be a positive number of minutes, not {op.ttl!r}")
     return None if op.ttl is None else 60 * op.ttl
 
 
 def _encode(op: PutOp, old: Stored | None) -> bytes:
     now = datetime.fromtimestamp(runtime.wall_s(), UTC).isoformat()
+    ttl_s = _lifetime_s(op)
     try:
         fields = {
             "format": FORMAT,
             "namespace": op.namespace,
             "key": op.key,
-            "value": dict(op.value or {}),
+            "value": {**op.value} if op.value is not None else {},
             "created_at": now if old is None else old.fields["created_at"],
             "updated_at": now,
-            "ttl_s": _lifetime_s(op),
+            "ttl_s": ttl_s,
         }
         text = json.dumps(fields, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError) as error:

@@ -178,6 +178,8 @@ class Threads:
     def named(self, thread_id: Any) -> Thread:
         if thread_id is None:
             raise BadRequestError("the thread is not named; pass a thread_id")
+        if isinstance(thread_id, Mapping):
+            raise BadRequestError("a thread id cannot be a dict; pass the config's thread_id")
         return Thread(self._connection, self._prefix, str(thread_id), self._ttl_s)
 
     async def after(self, last: Thread | None) -> list[Thread]:

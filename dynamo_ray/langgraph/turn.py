@@ -7,7 +7,7 @@ the next holder replaces it, so a paused holder cannot commit even if its clock 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 
@@ -27,7 +27,10 @@ _entered: ContextVar[tuple[Turn, ...]] = ContextVar("dynamo_ray_turns", default=
 class Turn:
     """A lease on one thread, for a single `with` or `async with`. See `DynamoRaySaver.turn`."""
 
-    def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
+    def __init__(
+        self, thread: Thread, ttl_s: float, wait_s: float, settle: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._settle = settle  # waits for the writes that the turn's run has under way
         self.token = random_name()
         self._thread, self._ttl_s, self._wait_s = thread, ttl_s, wait_s
         self._connection = thread.connection
@@ -61,13 +64,14 @@ class Turn:
 
     def __exit__(self, *_: object) -> None:
         self._leave()
-        self._connection.run(self._release())
+        self._connection.run(self._finish())
 
     async def __aenter__(self) -> Turn:
         self._use()
         try:
             await self._connection.arun(self._begin(), is_slow=True)
         except asyncio.CancelledError:
+            self._is_over = True
             await self.__aexit__()
             raise
         _entered.set((*_entered.get(), self))
@@ -75,7 +79,7 @@ class Turn:
 
     async def __aexit__(self, *_: object) -> None:
         self._leave()
-        await self._connection.arun(self._release())
+        await self._connection.arun(self._finish())
 
     def _use(self) -> None:
         if self._is_used:
@@ -83,7 +87,6 @@ class Turn:
         self._is_used = True
 
     def _leave(self) -> None:
-        self._is_over = True
         _entered.set(tuple(turn for turn in _entered.get() if turn is not self))
 
     async def _begin(self) -> None:
@@ -113,6 +116,10 @@ class Turn:
                     continue
             self._deadline = asked + self._ttl_s
             return
+        if current_turn(self._thread) is not None:
+            raise ThreadBusyError(
+                self._thread.id, "is held by an enclosing turn; remove the inner saver.turn"
+            )
         raise busy(self._thread.id)
 
     async def _fence(self) -> None:
@@ -135,6 +142,13 @@ class Turn:
                 self._deadline = float("-inf")
             elif await self._connection.renew_if(key, found.version, self._ttl_s):
                 self._deadline = asked + self._ttl_s
+
+    async def _finish(self) -> None:
+        try:
+            if self.is_held:
+                await self._settle()
+        finally:
+            await self._release()
 
     async def _release(self) -> None:
         self._is_over = True

@@ -126,7 +126,11 @@ async def leftovers(saver):
             continue
         needed |= {keys.head, keys.renewal(head.value_area)}
         pages = await connection.keys(keys.pages(head.page_area))
-        needed |= {key for key in pages if parse_page(key).flush < head.flush_count}
+        for key in pages:
+            is_root = key.startswith(keys.pages(head.page_area, ""))
+            paged = head.root_pages if is_root else head.nested_pages
+            if parse_page(key).position <= paged.total:
+                needed.add(key)
         for entry in await thread.snapshot(head).all_entries():
             for large in large_values(entry):
                 needed.update(keys.pieces(head.value_area, large))

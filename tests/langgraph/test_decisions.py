@@ -9,6 +9,7 @@ from dynamo_ray.langgraph.records import (
     CheckpointEntry,
     Head,
     Large,
+    Paged,
     WritesEntry,
     decode_head,
     decode_page,
@@ -82,7 +83,7 @@ def test_claim_cancels_staging_and_keeps_the_lifetime_of_an_existing_thread():
 
 
 def write(channel, epoch, task_id="task", slot=0, path=""):
-    return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
+    return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch, epoch)
 
 
 def test_first_write_to_a_slot_stays_except_in_special_channels():
@@ -104,7 +105,8 @@ def test_first_write_to_a_slot_stays_except_in_special_channels():
 def test_answer_is_open_until_a_task_interrupts_again_or_fails(others, is_open):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
-        assert admission.open_answer(log) == (answer if is_open else None)
+        assert admission.stored_answer(log) == answer
+        assert admission.is_open(answer, log, EMPTY) == is_open
 
 
 def test_append_numbers_large_values_and_bounds_a_commit():
@@ -126,8 +128,9 @@ def test_flush_loses_nothing_and_retains_the_latest_root_checkpoint():
     assert [entry.id for entry in flushed.entries] == ["b", "b"]
     paged = [entry for page in pages.values() for entry in decode_page(page)]
     assert sorted([*paged, *flushed.entries], key=lambda one: one.number) == list(head.entries)
-    assert [parse_page(key)[1:] for key in pages] == [(0, 5, b"a", b"c"), (0, 7, b"z", b"z")]
-    assert (flushed.root_pages, flushed.nested_pages) == ((1, "c"), (1, "z"))
+    facts = [parse_page(key)[1:] for key in pages]
+    assert facts == [(1, 5, b"a", b"c", 5, b"c"), (1, 7, b"z", b"z", 7, b"z")]
+    assert (flushed.root_pages, flushed.nested_pages) == ((1, "c", 5), (1, "z", 7))
     assert paging.flush(flushed, KEYS) == (flushed, {})
 
 
@@ -146,7 +149,8 @@ def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
     head = EMPTY._replace(epoch=2, value_count=2, staging_area="staged")
     entries = [writes("a", Large(1, 0, 1)), checkpoint("a", channels={"x": Large(2, 0, 1)})]
     pages = {
-        area: KEYS.page(area, "", 0, 1, ["a"]) for area in ("pages", "staged", "values", "old")
+        area: KEYS.page(area, "", 1, ["a"], Paged(1, "a", 1))
+        for area in ("pages", "staged", "values", "old")
     }
     spared = [piece(1, 0), piece(2, 0), piece(2, 2), piece(1, 1, "staged"), KEYS.renewal("values")]
     spared += [pages["pages"], pages["staged"]]

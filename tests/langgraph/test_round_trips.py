@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from tests.langgraph.harness import Log, chain, delta_log, on, record_requests
+from dynamo_ray.langgraph import UnreadableDataError, page_listing
+from tests.langgraph.harness import Log, chain, delta_log, intercept, on, record_requests, step
 
 STEPS = 20
 
@@ -41,3 +42,57 @@ def test_large_values_add_one_batch_to_a_step(in_virtual_time):
 
 def test_step_with_a_delta_channel_costs_two_writes_of_the_head(in_virtual_time):
     assert count_requests(in_virtual_time, "sync", delta_log())["put"] <= 2 * STEPS + 3
+
+
+async def write_pages(saver, count):
+    """Write a thread with about `count` pages, and return the configs of its checkpoints."""
+    return [await step(saver, text=bytes(6000), n=n) for n in range(3 * count)]
+
+
+def test_reading_recent_checkpoints_does_not_list_all_pages(in_virtual_time, monkeypatch):
+    monkeypatch.setattr(page_listing, "FIRST_KEYS", 3)
+    listed = []
+
+    async def hook(name, args, send):
+        result = await send()
+        listed.extend(result if name == "keys" else ())
+        return result
+
+    async def scenario(saver):
+        configs = await write_pages(saver, 20)
+        intercept(saver, hook)
+        assert len([one async for one in saver.alist(on(), limit=1)]) == 1 and not listed
+        assert (await saver.aget(configs[-6]))["channel_values"]["n"] == 54 and len(listed) == 3
+        assert (await saver.aget(configs[0]))["channel_values"]["n"] == 0
+        numbers = [one.checkpoint["channel_values"]["n"] async for one in saver.alist(on())]
+        assert numbers == list(reversed(range(60)))
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("missing", [0, 2, 3, -1])
+def test_missing_page_is_noticed_in_any_part_of_a_listing(in_virtual_time, monkeypatch, missing):
+    monkeypatch.setattr(page_listing, "FIRST_KEYS", 3)
+
+    async def scenario(saver):
+        await write_pages(saver, 8)
+        pages = await saver._connection.keys(b"langgraph/data/")
+        await saver._connection.delete_many([pages[missing]])
+        with pytest.raises(UnreadableDataError, match="a page of thread"):
+            _ = [one async for one in saver.alist(on())]
+
+    in_virtual_time(scenario)
+
+
+def test_delta_channel_reads_its_pages_together(in_virtual_time):
+    async def node(state):
+        return {"log": ["." * 6000]}
+
+    async def scenario(saver):
+        graph = chain(saver, *[node] * STEPS, state=delta_log())
+        await graph.ainvoke({"log": []}, on())
+        requests = record_requests(saver)
+        assert len((await graph.aget_state(on())).values["log"]) == STEPS
+        assert [name for name, _ in requests].count("get_many") == 1
+
+    in_virtual_time(scenario)

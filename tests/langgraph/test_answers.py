@@ -1,0 +1,169 @@
+"""Answers to interrupts: a lone caller is never refused, and two callers' answers never mix."""
+
+import asyncio
+import uuid
+from collections import defaultdict
+
+import pytest
+from langgraph.graph import START, StateGraph
+from langgraph.runtime import RunControl
+from langgraph.types import Command, interrupt
+
+from dynamo_ray import BadRequestError
+from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError
+from tests.langgraph.harness import DURABILITIES, Log, chain, on, twin
+
+NULL_TASK = str(uuid.UUID(int=0))
+
+
+async def ask(state):
+    return {"log": [interrupt("pay?")]}
+
+
+async def ask_twice(state):
+    return {"log": [interrupt("pay?"), interrupt("delete the account?")]}
+
+
+def logs(text):
+    async def node(state):
+        return {"log": [text]}
+
+    return node
+
+
+async def answered_by_another_run(saver, graph):
+    """Interrupt the graph, and store an answer as a run would. Return the interrupt's id."""
+    (question,) = (await graph.ainvoke({"log": []}, on()))["__interrupt__"]
+    config = (await saver.aget_tuple(on())).config
+    await saver.aput_writes(config, [("__resume__", "A")], NULL_TASK)
+    return question.id
+
+
+@pytest.mark.parametrize("second", ["A", "B"], ids=["same answer", "other answer"])
+@pytest.mark.parametrize("is_nested", [False, True], ids=["node", "subgraph"])
+@pytest.mark.parametrize("is_addressed", [False, True], ids=["latest", "by checkpoint id"])
+def test_answer_by_id_does_not_pass_an_open_answer_on_to_the_next_question(
+    in_virtual_time, second, is_nested, is_addressed
+):
+    async def scenario(saver):
+        graph = chain(saver, chain(None, ask_twice) if is_nested else ask_twice)
+        question = await answered_by_another_run(saver, graph)
+        config = (await graph.aget_state(on())).config if is_addressed else on()
+        with pytest.raises(ThreadMovedOnError, match="already has another answer"):
+            await graph.ainvoke(Command(resume={question: second}), config)
+        (question,) = (await graph.ainvoke(None, on()))["__interrupt__"]
+        assert question.value == "delete the account?"
+        assert await graph.ainvoke(Command(resume="no"), on()) == {"log": ["A", "no"]}
+
+    in_virtual_time(scenario)
+
+
+def test_run_that_writes_only_at_its_end_never_uses_the_answer_of_another(in_virtual_time):
+    async def scenario(saver):
+        graph = chain(saver, ask_twice)
+        question = await answered_by_another_run(saver, graph)
+        result = await graph.ainvoke(Command(resume={question: "B"}), on(), durability="exit")
+        assert result["__interrupt__"][0].value == "delete the account?"
+        assert "__interrupt__" in await graph.ainvoke(None, on()), "A's answer is outdated"
+        assert await graph.ainvoke(Command(resume="no"), on()) == {"log": ["B", "no"]}
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+def test_answer_is_accepted_after_a_subgraph_has_stopped_at_a_breakpoint(
+    in_virtual_time, durability
+):
+    async def scenario(saver):
+        inner = chain(None, ask, logs("between"), ask).builder.compile(interrupt_before=["n1"])
+        graph = chain(saver, inner)
+        for message in ({"log": []}, Command(resume="1"), Command(resume="2")):
+            result = await graph.ainvoke(message, on(), durability=durability)
+        assert result == {"log": ["1", "between", "2"]}
+
+    in_virtual_time(scenario)
+
+
+async def leave_at_the_interrupt(graph, durability):
+    stream = graph.astream({"log": []}, on(), durability=durability)
+    while "__interrupt__" not in await anext(stream):
+        pass
+    return stream
+
+
+@pytest.mark.parametrize("durability", ["sync", "async"])
+def test_caller_that_leaves_the_stream_at_an_interrupt_can_answer_at_once(
+    in_virtual_time, durability
+):
+    async def scenario(saver):
+        graph = chain(saver, logs("a"), ask, logs("z"))
+        stream = await leave_at_the_interrupt(graph, durability)
+        assert await graph.ainvoke(Command(resume="yes"), on()) == {"log": ["a", "yes", "z"]}
+        await stream.aclose()
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("durability", ["sync", "async"])
+def test_turn_ends_only_after_the_writes_of_a_stream_that_was_left(in_virtual_time, durability):
+    async def scenario(saver):
+        graph = chain(saver, logs("a"), ask)
+        async with saver.turn("t"):
+            stream = await leave_at_the_interrupt(graph, durability)
+        state = await chain(twin(saver), logs("a"), ask).aget_state(on())
+        assert state.values == {"log": ["a"]} and len(state.interrupts) == 1
+        await stream.aclose()
+
+    in_virtual_time(scenario)
+
+
+def test_runs_that_share_a_control_do_not_share_their_subgraphs(in_virtual_time):
+    async def scenario(saver):
+        entered, allowed = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
+
+        async def remember(state, config):
+            return {"log": ["sub by " + config["configurable"]["who"]]}
+
+        async def call(state, config):
+            entered[config["configurable"]["who"]].set()
+            await allowed[config["configurable"]["who"]].wait()
+            return await memory.ainvoke({"log": []})
+
+        memory = StateGraph(Log).add_node(remember).add_edge(START, "remember")
+        memory, graph, control, runs = memory.compile(True), chain(saver, call), RunControl(), {}
+        for who in "AB":
+            run = graph.ainvoke({"log": []}, on(who=who), durability="sync", control=control)
+            runs[who] = asyncio.create_task(run)
+            await entered[who].wait()
+        allowed["A"].set()
+        with pytest.raises(ThreadMovedOnError):
+            await runs["A"]
+        allowed["B"].set()
+        assert await runs["B"] == {"log": ["sub by B"]}
+
+    in_virtual_time(scenario)
+
+
+def test_turn_excludes_others_after_its_thread_has_expired(in_virtual_time):
+    async def scenario(saver):
+        async def outsider():
+            await asyncio.sleep(3)
+            await chain(saver, logs("a")).ainvoke({"log": []}, on())
+
+        outside = asyncio.create_task(outsider())
+        async with saver.turn("t"):
+            with pytest.raises(ThreadBusyError):
+                await outside
+
+    in_virtual_time(scenario, ttl_s=1)
+
+
+def test_mistaken_turns_say_what_is_wrong(in_virtual_time):
+    async def scenario(saver):
+        with pytest.raises(BadRequestError, match="pass the config's thread_id"):
+            saver.turn(on())
+        async with saver.turn("t"):
+            with pytest.raises(ThreadBusyError, match="enclosing turn"):
+                await saver.turn("t").__aenter__()
+
+    in_virtual_time(scenario)
