@@ -294,6 +294,16 @@ class History:
         for where in [where for where in self.known_at if where[0] == node]:
             del self.known_at[where]
 
+    def clear_unsynced(self, node: str, *kept: Mapping[bytes, bytes]) -> None:
+        """Forget that `node` logged the writes that a power loss took before they were fsynced.
+
+        `kept` has the node's states by key, as they were last fsynced and as they were recovered.
+        """
+        for (name, key), numbers in self.known_at.items():
+            if name == node:
+                clocks, dots = [_clock(states.get(key)) for states in kept], self._dots_of(key)
+                numbers -= {one for one in numbers if not _covers_any(clocks, dots.get(one, []))}
+
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
         """Check that a write acknowledged at time `at` is in at least W of the nodes' `states`."""
         # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,

@@ -14,6 +14,7 @@ from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
+from dynamo_ray.core.repair.handover import SEALED_STEPS, Step
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
@@ -83,6 +84,8 @@ class Witness:
         self._notes, host.was_closed = server.storage.recovery["notes"], False
         self.logged, self._hinted = found, hints
         self._check_recovered()
+        if host.lost_power:
+            host.history.clear_unsynced(host.name, self.synced, found)
         self.synced = dict(found)
         self.ever_owned |= replica.owned
         durability = host.cluster.durability
@@ -153,7 +156,9 @@ class Witness:
             owners = host.placement.ring.owners(partition)
             others = [one for one in host.cluster.directory.values() if one is not host]
             holders = {
-                one.id: _held_unless_moved(one, partition, key) for one in others if one.is_member
+                one.id: _held_unless_moved(one, partition, key)
+                for one in others
+                if one.is_member and not _is_sealing(one, partition, host)
             }
             at_owners = [held for one, held in holders.items() if one in owners]
             host.history.on_lost_writes(
@@ -365,6 +370,15 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
     """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
+
+
+def _is_sealing(giver: NodeHost, partition: int, receiver: NodeHost) -> bool:
+    """Return whether `giver` has asked `receiver` to seal a move, and so may release its copy."""
+    return giver.up and any(
+        (one.partition, one.request.receiver) == (partition, receiver.id)
+        and one.step in (Step.SEALING, *SEALED_STEPS)
+        for one in giver.node.handover._transfers.values()
+    )
 
 
 def has_seen(state: bytes, other: bytes) -> bool:

@@ -64,7 +64,7 @@ class _File:
             kept = durable + kept[len(durable) : rng.randint(len(durable), len(kept))]
         elif rng.random() < 0.5:
             kept = durable
-        else:
+        elif self.is_new:  # otherwise it was only truncated, and what is left is durable
             kept = kept[: rng.randint(0, len(kept))]
         self.rewrite(kept)
         self.durable, self.is_new = kept, False

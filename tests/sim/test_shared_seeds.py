@@ -24,6 +24,14 @@ def test_every_seed_keeps_every_rule_of_shared_values(seeds):
     assert total.changes / 3 < total.acknowledged < total.changes
 
 
+@pytest.mark.parametrize(
+    "seed", [189, 516], ids=["retry of an unsynced mint", "only receiver replaced while it seals"]
+)
+def test_permitted_losses_are_no_violations(seed):
+    result = run_shared_seed(seed)
+    assert result.ok, result.report()
+
+
 def test_shared_values_survive_nodes_that_join_leave_and_are_replaced():
     plan = Plan(
         nodes=4,

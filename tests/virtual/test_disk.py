@@ -26,6 +26,19 @@ def test_a_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
     assert kept == {b"synced+rest"[:size] for size in range(6, 12)}
 
 
+def test_a_power_loss_after_a_truncation_keeps_the_synced_bytes_before_it() -> None:
+    kept = set()
+    for seed in range(20):
+        disk = SimulatedDisk("n1", Random(seed))
+        disk.write("log", [b"synced+torn"])
+        disk.sync("log")
+        disk.sync_dir("")
+        disk.truncate("log", 6)
+        disk.lose_power()
+        kept.add(disk.read("log"))
+    assert kept == {b"synced", b"synced+torn"}
+
+
 def test_process_exit_loses_no_written_data() -> None:
     disk = SimulatedDisk("n1", Random(1))
     disk.lock("LOCK")
