@@ -31,9 +31,9 @@ def logs(text):
     return node
 
 
-async def answered_by_another_run(saver, graph):
+async def answered_by_another_run(saver, graph, message=None):
     """Interrupt the graph, and store an answer as a run would. Return the interrupt's id."""
-    (question,) = (await graph.ainvoke({"log": []}, on()))["__interrupt__"]
+    (question,) = (await graph.ainvoke(message or {"log": []}, on()))["__interrupt__"]
     config = (await saver.aget_tuple(on())).config
     await saver.aput_writes(config, [("__resume__", "A")], NULL_TASK)
     return question.id
@@ -65,7 +65,21 @@ def test_run_that_writes_only_at_its_end_never_uses_the_answer_of_another(in_vir
         result = await graph.ainvoke(Command(resume={question: "B"}), on(), durability="exit")
         assert result["__interrupt__"][0].value == "delete the account?"
         assert "__interrupt__" in await graph.ainvoke(None, on()), "A's answer is outdated"
+        latest = (await graph.aget_state(on())).config
+        assert "__interrupt__" in await graph.ainvoke(Command(resume={"0" * 32: "x"}), latest)
         assert await graph.ainvoke(Command(resume="no"), on()) == {"log": ["B", "no"]}
+
+    in_virtual_time(scenario)
+
+
+def test_open_answer_to_a_later_question_excludes_another_and_can_be_finished(in_virtual_time):
+    async def scenario(saver):
+        graph = chain(saver, ask_twice)
+        await graph.ainvoke({"log": []}, on())
+        question = await answered_by_another_run(saver, graph, Command(resume="yes"))
+        with pytest.raises(ThreadMovedOnError, match="already has another answer"):
+            await graph.ainvoke(Command(resume={question: "B"}), on())
+        assert await graph.ainvoke(None, on()) == {"log": ["yes", "A"]}
 
     in_virtual_time(scenario)
 

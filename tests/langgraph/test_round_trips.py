@@ -5,7 +5,16 @@ from collections import Counter
 import pytest
 
 from dynamo_ray.langgraph import UnreadableDataError, page_listing
-from tests.langgraph.harness import Log, chain, delta_log, intercept, on, record_requests, step
+from tests.langgraph.harness import (
+    Log,
+    chain,
+    checkpoint_of,
+    delta_log,
+    intercept,
+    on,
+    record_requests,
+    step,
+)
 
 STEPS = 20
 
@@ -66,6 +75,19 @@ def test_reading_recent_checkpoints_does_not_list_all_pages(in_virtual_time, mon
         assert (await saver.aget(configs[0]))["channel_values"]["n"] == 0
         numbers = [one.checkpoint["channel_values"]["n"] async for one in saver.alist(on())]
         assert numbers == list(reversed(range(60)))
+
+    in_virtual_time(scenario)
+
+
+def test_checkpoint_from_a_clock_that_was_ahead_is_found_behind_later_pages(
+    in_virtual_time, monkeypatch
+):
+    monkeypatch.setattr(page_listing, "FIRST_KEYS", 2)
+
+    async def scenario(saver):
+        config = await saver.aput(on(), checkpoint_of(n="ahead") | {"id": "f" * 36}, {}, {})
+        await write_pages(saver, 5)
+        assert (await saver.aget(config))["channel_values"] == {"n": "ahead"}
 
     in_virtual_time(scenario)
 
