@@ -131,8 +131,8 @@ class Lease:
             if held:
                 with suppress(DynamoError):  # the next attempt reports it
                     await self._keys.wait(self._key, after=held, timeout_s=left_s)
-            else:
-                await asyncio.sleep(RETRY_S)
+                    continue
+            await asyncio.sleep(RETRY_S)
 
     async def keep_alive(self) -> str:
         """Keep renewing the lock. Return an error message once it is lost or about to expire."""

@@ -136,8 +136,11 @@ class SeenSet:
         except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
             if not self._may_have_claimed:
                 raise
-            cause = str(error).partition("; ")[0]  # its advice would deny the claim
-            raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
+            if error.retryable:
+                cause = str(error).partition("; ")[0]  # its advice would deny the claim
+                raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
+            error.args = (f"{str(error).replace('nothing was applied: ', '')}; {REPEAT}",)
+            raise
         if len(distinct) == len(call.digests):
             return list(map(bool, flags))
         unanswered = dict(zip(distinct, flags, strict=True))

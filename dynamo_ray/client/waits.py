@@ -18,7 +18,7 @@ from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.exact_operations import ExactGets, found_of
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.session import Session
-from dynamo_ray.core.client.waits import Waits, is_newer
+from dynamo_ray.core.client.waits import Waits
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -95,11 +95,11 @@ class SessionWaits:
     def _time_out(self, key: bytes, after: int, waiter: Waiter, timeout_s: float) -> None:
         if waiter.done():
             return
-        version, error = self._machine.last_read(key)
-        if error is None and version is not None and not is_newer(version, after):
-            text = f"the exact key did not change within {timeout_s:g} s"
+        error = self._machine.last_error(key)
+        if error is None:
+            text = f"the exact key was not seen to change after version {after} in {timeout_s:g} s"
             error = OperationTimeoutError(0, 0, False, text)
-        elif error is None or isinstance(error, OperationTimeoutError):
+        elif isinstance(error, OperationTimeoutError):
             text = f"the exact key could not be read before the wait ended after {timeout_s:g} s"
             error = UnavailableError(self._session.settings.n // 2 + 1, 0, text)
         _fail(waiter, error)

@@ -7,7 +7,7 @@ leaves the stream can begin the next run, or end its turn, while those writes ar
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from dynamo_ray import runtime
@@ -44,7 +44,10 @@ class Activity:
             if self._begun == ended:
                 return
 
-    async def settle_if_interrupted(self, sleep: Sleep) -> None:
-        await sleep(GAP_S)
-        if self.has_interrupted:
-            await self.settle(sleep)
+
+async def settle_interrupted(activities: Sequence[Activity], sleep: Sleep) -> None:
+    """Wait until those of the runs that have stopped at an interrupt have stored it."""
+    await sleep(GAP_S)
+    for activity in activities:
+        if activity.has_interrupted:
+            await activity.settle(sleep)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Head
+from dynamo_ray.langgraph.records import Head
 
 # LangGraph's names for a caller's input, and for its special channels.
 NULL_TASK = "00000000-0000-0000-0000-000000000000"
@@ -31,7 +31,7 @@ class Refusal(Enum):
     )
     ANSWERED = (
         "already has another answer to its interrupt, so this answer is refused;"
-        " if the run that gave it has died, invoke the graph with None to finish its work"
+        " if the run that gave it has ended, invoke the graph with None to finish its work"
     )
 
 
@@ -53,7 +53,6 @@ class Write(NamedTuple):
     channel: str
     value: tuple[str, bytes]
     epoch: int
-    number: int  # of its entry in the log
 
 
 def position_of(head: Head) -> Position:
@@ -108,20 +107,15 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
     return next((one for one in writes if one.channel == RESUME and one.task_id == NULL_TASK), None)
 
 
-def is_open(answer: Write, writes: Sequence[Write], head: Head) -> bool:
+def is_open(answer: Write, writes: Sequence[Write]) -> bool:
     """Return whether a run is, or was when it died, still working on the answer.
 
-    A run has finished with its answer when a task has interrupted again or failed, or a subgraph
-    has finished a step. A run's writes may be stored in any order, so this compares epochs.
+    A run has finished with its answer when a task has interrupted again or failed. A run's writes
+    may be stored in any order, so this compares epochs.
     """
+    # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
     stops = [write.epoch for write in writes if write.channel in (INTERRUPT, ERROR)]
-    nested = [
-        entry.number
-        for entry in head.entries
-        if isinstance(entry, CheckpointEntry) and entry.namespace != ROOT
-    ]
-    has_moved_on = max([head.nested_pages.highest_number, *nested]) > answer.number
-    return bool(stops) and max(stops) < answer.epoch and not has_moved_on
+    return bool(stops) and max(stops) < answer.epoch
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
-from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary, ref
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from dynamo_ray.langgraph.run import Run
 from dynamo_ray.langgraph.thread import Thread
@@ -40,12 +40,13 @@ class ThreadIdOfRun(str):
         return str, (str(self),)
 
 
-@dataclass
+@dataclass(eq=False)
 class Invocation:
     """A call of a graph or subgraph. Only LangGraph's stream writer keeps it alive."""
 
     run: Run
     control: Any  # held so that its id stays unique
+    on_thread: WeakSet[Invocation] | None = None  # kept alive by its members
 
 
 # The latest outermost invocation. LangGraph copies the caller's context to the graph's nodes.
@@ -59,7 +60,7 @@ class Runs:
         self._mutex = threading.Lock()
         self._by_writer: WeakKeyDictionary[Any, dict[str, Invocation]] = WeakKeyDictionary()
         self._by_control: WeakValueDictionary[tuple[int, str], Invocation] = WeakValueDictionary()
-        self._latest: WeakValueDictionary[str, Invocation] = WeakValueDictionary()
+        self._by_thread: WeakValueDictionary[str, WeakSet[Invocation]] = WeakValueDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Runs, ()
@@ -76,24 +77,24 @@ class Runs:
             return thread_id.run
         return Run(thread)
 
-    def latest_on(self, thread: Thread) -> Run | None:
-        """Return the run of the thread's latest outermost invocation, if it is still going on."""
-        invocation = self._latest.get(thread.id)
-        return None if invocation is None else invocation.run
+    def on(self, thread: Thread) -> list[Run]:
+        """Return the runs of the outermost invocations that are going on in a thread."""
+        with self._mutex:
+            return [invocation.run for invocation in self._by_thread.get(thread.id, ())]
 
-    def begin(self, thread: Thread, configurable: Mapping[str, Any]) -> Run | None:
+    def begin(self, thread: Thread, configurable: Mapping[str, Any]) -> list[Run]:
         """Note that a graph reads the thread. Call this in the context of LangGraph's call.
 
-        If it is an outermost graph, return the run of an earlier one that is still going on.
+        If it is an outermost graph, return the runs of earlier ones that are still going on.
         """
         invocation = None if is_nested(configurable) else self._invocation(thread, configurable)
         if invocation is None:
-            return None
+            return []
         _outermost.set(ref(invocation))
         with self._mutex:
-            earlier, self._latest[thread.id] = self.latest_on(thread), invocation
-        is_other = earlier is not None and earlier is not invocation.run and earlier.has_read
-        return earlier if is_other else None
+            invocation.on_thread = self._by_thread.setdefault(thread.id, WeakSet())
+            invocation.on_thread.add(invocation)
+        return [run for run in self.on(thread) if run is not invocation.run and run.has_read]
 
     def of_invocation(self, thread: Thread, configurable: Mapping[str, Any]) -> Run | None:
         invocation = self._invocation(thread, configurable)

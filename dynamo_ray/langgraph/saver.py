@@ -25,13 +25,14 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph import admission, garbage, history, rewriting, serializing
+from dynamo_ray.langgraph.activity import settle_interrupted
 from dynamo_ray.langgraph.admission import INTERRUPT, NULL_TASK, RESUME, Refusal, Write
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
 from dynamo_ray.langgraph.history import Listing, Query
 from dynamo_ray.langgraph.layout import check_prefix
-from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry, Head
+from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry
 from dynamo_ray.langgraph.run import Run
 from dynamo_ray.langgraph.runs import Runs, ThreadIdOfRun, is_nested, writes_only_at_exit
 from dynamo_ray.langgraph.serializing import Decoder
@@ -80,7 +81,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         thread = self._threads.named(thread_id)
 
         async def settle() -> None:
-            if run := self._runs.latest_on(thread):
+            for run in self._runs.on(thread):
                 await run.activity.settle(self._connection.sleep)
 
         return Turn(thread, ttl_s, wait_s, settle)
@@ -100,14 +101,14 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return await self._connection.arun(self._get_tuple(config, self._begin(config)))
 
-    def _begin(self, config: RunnableConfig) -> Run | None:
+    def _begin(self, config: RunnableConfig) -> Sequence[Run]:
         return self._runs.begin(self._address(config)[0], config["configurable"])
 
     async def _get_tuple(
-        self, config: RunnableConfig, earlier: Run | None
+        self, config: RunnableConfig, earlier: Sequence[Run]
     ) -> CheckpointTuple | None:
-        if earlier is not None:  # this may be the answer to an interrupt that it is still storing
-            await earlier.activity.settle_if_interrupted(self._connection.sleep)
+        if earlier:  # this may be the answer to an interrupt that one of them is still storing
+            await settle_interrupted([run.activity for run in earlier], self._connection.sleep)
         thread, namespace, checkpoint_id = self._address(config)
         run = self._runs.for_reading(thread, config["configurable"])
         starts_graph = run.is_graph and not is_nested(config["configurable"])
@@ -125,7 +126,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             run.offer_for_reuse(entry, tuples[0].checkpoint["channel_versions"])
             if starts_graph and (checkpoint_id is None or entry is await snapshot.latest()):
                 writes = Decoder(self.serde, snapshot).writes(entry)
-                self._note_answer(run, config, tuples[0], writes, state.head)
+                self._note_answer(run, config, tuples[0], writes)
             if run.open_answer is not None:
                 run.open_answer.on_read(namespace, entry.id, tuples[0].pending_writes or ())
             return tuples[0]
@@ -133,18 +134,13 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         return await thread.reading(read)
 
     def _note_answer(
-        self,
-        run: Run,
-        config: RunnableConfig,
-        found: CheckpointTuple,
-        writes: Sequence[Write],
-        head: Head,
+        self, run: Run, config: RunnableConfig, found: CheckpointTuple, writes: Sequence[Write]
     ) -> None:
         """Watch the run's use of the answer that it has found, or withhold that answer from it."""
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:
             return
-        is_open = admission.is_open(answer, writes, head)
+        is_open = admission.is_open(answer, writes)
         # A run that writes only at its end does not show which answers it has used.
         is_unwatched = is_open and writes_only_at_exit(config["configurable"])
         if is_unwatched or admission.is_outdated(answer, writes):

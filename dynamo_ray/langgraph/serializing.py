@@ -96,7 +96,7 @@ class Decoder:
 
     def writes(self, checkpoint: CheckpointEntry) -> list[Write]:
         return effective_writes(
-            Write(entry.task_path, entry.task_id, slot, channel, typed, entry.epoch, entry.number)
+            Write(entry.task_path, entry.task_id, slot, channel, typed, entry.epoch)
             for entry in self._snapshot.writes_of(checkpoint)
             for slot, channel, typed in self._unpack(entry.body)
         )

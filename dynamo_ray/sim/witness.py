@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
-from dynamo_ray.core.repair.handover import SEALED_STEPS, Step
+from dynamo_ray.core.repair.handover import Step
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
@@ -158,7 +158,7 @@ class Witness:
             holders = {
                 one.id: _held_unless_moved(one, partition, key)
                 for one in others
-                if one.is_member and not _is_sealing(one, partition, host)
+                if one.is_member and not _is_publishing(one, partition, host)
             }
             at_owners = [held for one, held in holders.items() if one in owners]
             host.history.on_lost_writes(
@@ -372,11 +372,11 @@ def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | No
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
 
 
-def _is_sealing(giver: NodeHost, partition: int, receiver: NodeHost) -> bool:
-    """Return whether `giver` has asked `receiver` to seal a move, and so may release its copy."""
+def _is_publishing(giver: NodeHost, partition: int, receiver: NodeHost) -> bool:
+    """Return whether `giver` is already publishing `receiver` as the owner, which is final."""
     return giver.up and any(
         (one.partition, one.request.receiver) == (partition, receiver.id)
-        and one.step in (Step.SEALING, *SEALED_STEPS)
+        and one.step is Step.PUBLISHING
         for one in giver.node.handover._transfers.values()
     )
 

@@ -105,7 +105,7 @@ def test_refused_write_and_delete_of_nothing_end_no_wait(tmp_path):
             began = runtime.monotonic()
             await writer.delete("k")
             await asyncio.gather(writer.put("k", b"", if_version=7), return_exceptions=True)
-            with pytest.raises(OperationTimeoutError, match="did not change within 15 s") as late:
+            with pytest.raises(OperationTimeoutError, match="after version 0 in 15 s") as late:
                 await task
             assert not late.value.maybe_applied
             assert runtime.monotonic() - began == pytest.approx(14.5, abs=0.01)
@@ -305,6 +305,15 @@ def test_stale_owner_causes_no_polling(tmp_path):
             assert await requests_in(cluster, 3) == 0
             await writer.put("k", b"newest")
             assert (await asyncio.wait_for(task, PROMPT_S)).value == b"newest"
+
+    run(story())
+
+
+def test_time_out_that_is_shorter_than_a_read_does_not_blame_the_cluster(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (_, exact, _):
+            with pytest.raises(OperationTimeoutError, match="not seen to change after version 0"):
+                await exact.wait("k", after=0, timeout_s=1e-6)
 
     run(story())
 

@@ -24,7 +24,7 @@ from dynamo_ray.client import first_seen
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.claims import ClientClaim
 from dynamo_ray.core.messages.exact import End, ExactDone
-from dynamo_ray.core.messages.messages import Code, Failure
+from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
 from tests.server.loopback import Loopback, run
 
@@ -143,6 +143,23 @@ def test_loss_of_a_majority_around_a_claim_is_an_unknown_outcome(tmp_path, monke
         assert await exact.first_seen(["a"]) == [True]
 
     on_cluster(tmp_path, scenario)
+
+
+def test_full_cluster_in_the_middle_of_a_call_is_not_retryable(tmp_path, monkeypatch):
+    async def scenario(cluster, exact):
+        async def refuse(*_):
+            return Refused(Code.NO_MEMORY)
+
+        async def once(*arguments):
+            monkeypatch.setattr(first_seen, "ask_channel", refuse)
+            return await ask_channel(*arguments)
+
+        monkeypatch.setattr(first_seen, "ask_channel", once)
+        with pytest.raises(ClusterFullError, match=r"full; delete keys.*may have been claimed"):
+            await exact.first_seen(range(100))
+
+    ask_channel = first_seen.ask_channel
+    on_cluster(tmp_path, scenario, value_bytes=1000)
 
 
 def test_invalid_names_are_reported_as_such(tmp_path):

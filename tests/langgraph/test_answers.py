@@ -3,6 +3,7 @@
 import asyncio
 import uuid
 from collections import defaultdict
+from contextvars import Context
 
 import pytest
 from langgraph.graph import START, StateGraph
@@ -84,16 +85,42 @@ def test_open_answer_to_a_later_question_excludes_another_and_can_be_finished(in
     in_virtual_time(scenario)
 
 
+def test_answer_stays_open_while_its_node_runs_a_subgraph(in_virtual_time):
+    async def scenario(saver):
+        has_paid, may_end = asyncio.Event(), asyncio.Event()
+
+        async def pay(state):
+            answer = interrupt("pay?")
+            result = await chain(None, logs("paid")).ainvoke({"log": [answer]})
+            has_paid.set()
+            if answer == "A":
+                await may_end.wait()
+            else:
+                await asyncio.sleep(1)
+            return result
+
+        graph = chain(saver, pay)
+        await graph.ainvoke({"log": []}, on())
+        first = asyncio.create_task(graph.ainvoke(Command(resume="A"), on(), durability="sync"))
+        await has_paid.wait()
+        with pytest.raises(ThreadMovedOnError, match="already has another answer"):
+            await graph.ainvoke(Command(resume="B"), on())
+        may_end.set()
+        assert await first == {"log": ["A", "paid"]}
+
+    in_virtual_time(scenario)
+
+
 @pytest.mark.parametrize("durability", DURABILITIES)
-def test_answer_is_accepted_after_a_subgraph_has_stopped_at_a_breakpoint(
+def test_run_that_has_stopped_at_a_subgraphs_breakpoint_can_be_continued(
     in_virtual_time, durability
 ):
     async def scenario(saver):
-        inner = chain(None, ask, logs("between"), ask).builder.compile(interrupt_before=["n1"])
+        inner = chain(None, ask, logs("after")).builder.compile(interrupt_before=["n1"])
         graph = chain(saver, inner)
-        for message in ({"log": []}, Command(resume="1"), Command(resume="2")):
+        for message in ({"log": []}, Command(resume="yes"), None):
             result = await graph.ainvoke(message, on(), durability=durability)
-        assert result == {"log": ["1", "between", "2"]}
+        assert result == {"log": ["yes", "after"]}
 
     in_virtual_time(scenario)
 
@@ -126,6 +153,23 @@ def test_turn_ends_only_after_the_writes_of_a_stream_that_was_left(in_virtual_ti
             stream = await leave_at_the_interrupt(graph, durability)
         state = await chain(twin(saver), logs("a"), ask).aget_state(on())
         assert state.values == {"log": ["a"]} and len(state.interrupts) == 1
+        await stream.aclose()
+
+    in_virtual_time(scenario)
+
+
+def test_refused_outsider_does_not_keep_a_turn_from_waiting_for_its_writes(in_virtual_time):
+    async def scenario(saver):
+        async def meet_an_outsider(state):
+            outsider = chain(saver, logs("x")).ainvoke({"log": []}, on())
+            with pytest.raises(ThreadBusyError):
+                await asyncio.create_task(outsider, context=Context())
+
+        nodes = meet_an_outsider, logs("a"), logs("b"), ask
+        async with saver.turn("t"):
+            stream = await leave_at_the_interrupt(chain(saver, *nodes), "async")
+        state = await chain(twin(saver), *nodes).aget_state(on())
+        assert state.values == {"log": ["a", "b"]} and len(state.interrupts) == 1
         await stream.aclose()
 
     in_virtual_time(scenario)

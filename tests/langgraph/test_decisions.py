@@ -83,7 +83,7 @@ def test_claim_cancels_staging_and_keeps_the_lifetime_of_an_existing_thread():
 
 
 def write(channel, epoch, task_id="task", slot=0, path=""):
-    return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch, epoch)
+    return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
 
 
 def test_first_write_to_a_slot_stays_except_in_special_channels():
@@ -106,7 +106,7 @@ def test_answer_is_open_until_a_task_interrupts_again_or_fails(others, is_open):
     answer = write("__resume__", 2, NULL_TASK)
     for log in ([answer, *others], [*others, answer]):
         assert admission.stored_answer(log) == answer
-        assert admission.is_open(answer, log, EMPTY) == is_open
+        assert admission.is_open(answer, log) == is_open
 
 
 def test_append_numbers_large_values_and_bounds_a_commit():

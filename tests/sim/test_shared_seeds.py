@@ -25,7 +25,7 @@ def test_every_seed_keeps_every_rule_of_shared_values(seeds):
 
 
 @pytest.mark.parametrize(
-    "seed", [189, 516], ids=["retry of an unsynced mint", "only receiver replaced while it seals"]
+    "seed", [189, 516], ids=["retry of an unsynced mint", "only receiver replaced as it takes over"]
 )
 def test_permitted_losses_are_no_violations(seed):
     result = run_shared_seed(seed)

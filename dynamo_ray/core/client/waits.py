@@ -81,9 +81,9 @@ class Waits(Generic[W]):
                 del one.waiting[after]
         self._drop_if_unused(key, one)
 
-    def last_read(self, key: bytes) -> tuple[int | None, Any]:
-        """Return the version that was read last, or None, and the error of the last read."""
-        return self._keys[key].seen, self._keys[key].error
+    def last_error(self, key: bytes) -> Any:
+        """Return the error of the key's last read, or None if it has not failed."""
+        return self._keys[key].error
 
     # ---- reads
 
