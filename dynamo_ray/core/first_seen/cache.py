@@ -29,7 +29,7 @@ class LogCache:
     def evict(self, now: float) -> None:
         """Drop the sets that have been unused for long, and the oldest ones if memory is short."""
         excess = self.size - MAX_INDEX_BYTES
-        # The latest set stays, even if it is full, because loading it takes minutes.
+        # The latest set stays, even if it is full, because it is slow to load.
         for left, (identity, (log, used)) in enumerate(list(self._logs.items()), -len(self._logs)):
             if now < used + IDLE_S and (excess <= 0 or left == -1):
                 break
