@@ -20,7 +20,7 @@ python ?= python3.13
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linter, mypy and all but the slow tests (about 15 minutes)'
+	@echo 'make test          run the linter, mypy and all but the slow tests (about 18 minutes)'
 	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
@@ -36,11 +36,11 @@ demo: setup
 	@.venv/bin/dynamo-ray demo
 
 # Tests with Ray run one at a time, because their time-outs are sensitive to load. They often wait.
-# Simulations use that idle time, at the lowest priority: no delay can change their results.
+# Simulations use the idle time of both stages, at the lowest priority: no delay changes a result.
 test: lint
-	@$(run) pytest $(spread) -m 'not ray and not slow' $(addprefix --ignore ,$(simulations))
 	@mkdir -p build
 	@nice -n 19 $(run) pytest -m 'not slow' --timeout 900 $(simulations) >build/simulations.log 2>&1 & \
+	$(run) pytest $(spread) -m 'not ray and not slow' $(addprefix --ignore ,$(simulations)) && \
 	RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow' || { kill -INT $$!; wait; exit 1; }; \
 	wait $$!; status=$$?; cat build/simulations.log; exit $$status
 

@@ -278,7 +278,7 @@ def checked(line: str, page: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/exact.md", "docs/guide.md", "docs/simulator.md"]
+    "page", ["README.md", *(f"docs/{x}.md" for x in ("exact", "guide", "shared", "simulator"))]
 )
 def test_runnable_snippets_compile_with_their_checks(page: str) -> None:
     """The added checks still compile if a formatter has split an expression over several lines."""
@@ -317,7 +317,7 @@ def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> N
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("page", ["docs/exact.md", "docs/guide.md", "docs/redis.md"])
+@pytest.mark.parametrize("page", [f"docs/{x}.md" for x in ("exact", "guide", "redis", "shared")])
 def test_guide_snippets_run_as_printed(
     page: str, ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,6 +40,7 @@ def test_thread_that_ray_does_not_know_is_warned_unless_it_names_its_calls(clust
         assert not ray.get(work.remote(client, "named"), timeout=120)
 
 
+@pytest.mark.slow
 def test_dataset_loses_no_row_if_a_worker_dies_after_claiming_it(cluster, tmp_path):
     pytest.importorskip("pandas", reason="the extra `data` is not installed")
     import ray.data

@@ -138,8 +138,9 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
     setup.client.put("a", b"a")
     setup.client.put("b", b"b")
     wait(lambda: setup.adopted(setup.client.get, "a") == 0)
-    may_run = threading.Event()
-    setup.threaded.loop.call_soon_threadsafe(may_run.wait, 20)
+    is_blocked, may_run = threading.Event(), threading.Event()
+    setup.threaded.loop.call_soon_threadsafe(lambda: is_blocked.set() or may_run.wait(20))
+    assert is_blocked.wait(20)  # otherwise the get could finish, and the signal would stop pytest
     interrupt = threading.main_thread().ident, signal.SIGINT
     with pytest.raises(KeyboardInterrupt):
         threading.Timer(0.01, signal.pthread_kill, interrupt).start()
