@@ -14,7 +14,6 @@ from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
-from dynamo_ray.core.repair.handover import Step
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
@@ -156,9 +155,7 @@ class Witness:
             owners = host.placement.ring.owners(partition)
             others = [one for one in host.cluster.directory.values() if one is not host]
             holders = {
-                one.id: _held_unless_moved(one, partition, key)
-                for one in others
-                if one.is_member and not _is_publishing(one, partition, host)
+                one.id: _held_unless_moved(one, partition, key) for one in others if one.is_member
             }
             at_owners = [held for one, held in holders.items() if one in owners]
             host.history.on_lost_writes(
@@ -370,15 +367,6 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
     """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
-
-
-def _is_publishing(giver: NodeHost, partition: int, receiver: NodeHost) -> bool:
-    """Return whether `giver` is already publishing `receiver` as the owner, which is final."""
-    return giver.up and any(
-        (one.partition, one.request.receiver) == (partition, receiver.id)
-        and one.step is Step.PUBLISHING
-        for one in giver.node.handover._transfers.values()
-    )
 
 
 def has_seen(state: bytes, other: bytes) -> bool:
