@@ -34,7 +34,7 @@ Waiter = asyncio.Future[ExactFound]
 
 
 class Caller(Protocol):
-    """One of the clients that share a session."""
+    """A client that has waits on a shared session. Closing it ends them."""
 
     closed: bool
 

@@ -45,7 +45,7 @@ class Position(NamedTuple):
 
 
 class Write(NamedTuple):
-    """One pending write of a task, with its value still serialized."""
+    """A pending write of a task, with its value still serialized."""
 
     task_path: str
     task_id: str

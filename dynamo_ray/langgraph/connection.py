@@ -1,4 +1,4 @@
-"""One asynchronous interface to the exact keys of both kinds of client, with retries.
+"""An asynchronous interface to the exact keys of both kinds of client, with retries.
 
 The checkpointer and the store are written once, as coroutines over a `Connection`. With a blocking
 client these coroutines never suspend, so they run in any thread without an event loop.

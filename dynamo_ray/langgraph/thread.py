@@ -37,7 +37,7 @@ def random_name() -> str:
 
 
 class Thread:
-    """One thread. `ttl_s` is the lifetime that it gets if it is new."""
+    """Reads and commits the keys of a LangGraph thread. A new thread gets the lifetime `ttl_s`."""
 
     def __init__(
         self, connection: Connection, prefix: str, thread_id: str, ttl_s: float | None

@@ -75,7 +75,7 @@ class Addition(NamedTuple):
 
 
 class Events(NamedTuple):
-    """What a put or a read includes: the changes, and the additions that they made and removed."""
+    """The changes that a put or a read includes, and the additions that they made and removed."""
 
     changes: frozenset[Call] = frozenset()
     added: frozenset[Addition] = frozenset()

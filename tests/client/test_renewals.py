@@ -106,7 +106,7 @@ def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeyp
 
 
 def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, monkeypatch) -> None:
-    """It would run the renewal as a put of no value, which deletes the key."""
+    """An old node would run the renewal as a put of no value, which deletes the key."""
     handle = node.NodeServer.on_message
 
     def as_level_7(self, connection, call, kind, fields):

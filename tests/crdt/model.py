@@ -1,4 +1,4 @@
-"""One shared value at three nodes, where a test decides when each request and copy arrives.
+"""A model of a shared value at three nodes. A test decides when each request and copy arrives.
 
 The calls are the real client's. The nodes use the store's own functions to allocate dots, mint,
 merge, hide duplicates and prune clocks.
