@@ -126,6 +126,24 @@ def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) ->
     run(story())
 
 
+def test_backup_keeps_the_keys_that_first_seen_has_seen(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            for key in "ab":
+                await client.exact.first_seen([key])
+            where = await back_up(cluster, client, tmp_path / "backups")
+            await client.exact.first_seen(["c"])
+            await restored(cluster, where)
+            assert await client.exact.first_seen([*"abcd"]) == [False, False, False, True]
+        async with Loopback(tmp_path / "b", nodes=4, settings=SMALL) as cluster:
+            await restored(cluster, where)
+            client = await cluster.connect()
+            assert await client.exact.first_seen([*"abc"]) == [False, False, True]
+
+    run(story())
+
+
 def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
