@@ -24,7 +24,7 @@ help:
 	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
-	@echo 'make sanitize      run the tests of the C code with ASan and UBSan'
+	@echo 'make sanitize      run the tests of the C code with assertions, ASan and UBSan'
 	@echo 'make bench         compare performance with other stores (about 10 minutes)'
 	@echo 'make chaos         inject faults into the store and into Ray under load (10 minutes)'
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'

@@ -1,4 +1,4 @@
-"""Tests of wheel tags: a wheel is specific to one Python only if it includes the fast path."""
+"""Tests of the build hook: when a build fails, and when a wheel is specific to one Python."""
 
 from __future__ import annotations
 
@@ -21,30 +21,55 @@ class Hook:
         self.app = SimpleNamespace(display_warning=lambda text: None)
 
 
-@pytest.mark.parametrize("has_lane", [True, False])
-def test_wheel_is_universal_only_without_native_module(
-    has_lane: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def hook(monkeypatch: pytest.MonkeyPatch) -> Any:
     interface = "hatchling.builders.hooks.plugin.interface"
     names = interface.split(".")
     for depth in range(len(names)):
         module = ModuleType(".".join(names[: depth + 1]))
         monkeypatch.setitem(sys.modules, module.__name__, module)
     sys.modules[interface].BuildHookInterface = Hook  # type: ignore[attr-defined]
-    built = runpy.run_path(str(ROOT / "dynamo_ray/native/build.py"))["CompiledModule"]
+    return runpy.run_path(str(ROOT / "dynamo_ray/native/build.py"))["CompiledModule"]()
 
-    def compiled(sources: Path, folder: str) -> Path:
-        if not has_lane:
-            raise FileNotFoundError("there is no compiler")
-        return Path(folder, "library")
 
-    monkeypatch.setitem(built.initialize.__globals__, "compiled", compiled)
-    monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
+def build(hook: Any) -> dict[str, Any]:
+    """Run the hook as for a wheel, and return the build data."""
     # Hatchling's defaults: it infers a tag only if a hook requests that.
     data: dict[str, Any] = {"force_include": {}, "infer_tag": False, "pure_python": True}
-    hook = built()
-    hook.initialize("standard", data)
-    hook.finalize("standard", data, "")
+    try:
+        hook.initialize("standard", data)
+    finally:
+        hook.finalize("standard", data, "")
+    return data
+
+
+@pytest.mark.parametrize("has_lane", [True, False])
+def test_wheel_is_universal_only_without_native_module(
+    has_lane: bool, hook: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
+        if not has_lane:
+            raise FileNotFoundError("there is no compiler")
+        assert "-Werror" not in flags  # a newer compiler's warning must not cost a user the library
+        return Path(folder, "library")
+
+    monkeypatch.setitem(hook.initialize.__globals__, "compiled", compiled)
+    monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
+    data = build(hook)
     (name,) = data["force_include"].values()
     assert name.endswith(".txt") is not has_lane
     assert data["infer_tag"] is has_lane and data["pure_python"] is not has_lane
+
+
+@pytest.mark.parametrize("wanted", ["1", "strict", "sanitize"])
+def test_required_build_does_not_fall_back_to_python(
+    wanted: str, hook: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
+        assert ({"-Wall", "-Wextra", "-Werror"} <= set(flags)) is (wanted != "1")
+        raise FileNotFoundError("there is no compiler")
+
+    monkeypatch.setitem(hook.initialize.__globals__, "compiled", compiled)
+    monkeypatch.setenv("DYNAMO_RAY_NATIVE", wanted)
+    with pytest.raises(FileNotFoundError, match="no compiler"):
+        build(hook)

@@ -2,7 +2,7 @@
 
 If compiling fails, the wheel is pure Python, which behaves the same but is slower. The reason is
 stored in the wheel for `dynamo-ray version`, because pip shows it only with --verbose.
-DYNAMO_RAY_NATIVE=0 skips compiling, and DYNAMO_RAY_NATIVE=1 makes a compile error fatal.
+DYNAMO_RAY_NATIVE=0 skips compiling, and the values in REQUIRED_BUILDS make a compile error fatal.
 
 A wheel with the extension is tagged with the Python version and platform that built it.
 """
@@ -24,6 +24,18 @@ FILE = f"dynamo_ray/native/_compiled{sysconfig.get_config_var('EXT_SUFFIX') or '
 # If the library is not built, this file holds the reason.
 NOTE = "dynamo_ray/native/_compiled.txt"
 
+# -DNDEBUG is explicit, because a user's CFLAGS replace Python's own flags, which include it.
+NORMAL = ["-DNDEBUG"]
+WARNINGS = ["-Wall", "-Wextra", "-Wshadow", "-Wstrict-prototypes", "-Wvla", "-Wformat=2", "-Werror"]
+# Python's own flags include -fwrapv, which would hide signed overflows from the sanitizer.
+SANITIZERS = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fno-wrapv"]
+# The compiler flags for each value of DYNAMO_RAY_NATIVE that requires the extension.
+REQUIRED_BUILDS = {
+    "1": NORMAL,
+    "strict": [*NORMAL, *WARNINGS],
+    "sanitize": ["-UNDEBUG", *WARNINGS, *SANITIZERS, "-fno-omit-frame-pointer", "-g"],
+}
+
 
 class CompiledModule(BuildHookInterface):  # type: ignore[misc]
     """A build hook that compiles the C extension and adds it to the wheel."""
@@ -41,9 +53,10 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
                     " that environment variable and reinstall"
                 )
             sources = Path(self.root, "dynamo_ray", "native")
-            name, output = FILE, compiled(sources, self._folder.name)
+            flags = REQUIRED_BUILDS.get(wanted, NORMAL)
+            name, output = FILE, compiled(sources, self._folder.name, flags)
         except Exception as error:
-            if wanted == "1":
+            if wanted in REQUIRED_BUILDS:
                 raise
             reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
             name, output = NOTE, Path(self._folder.name, "note")
@@ -63,7 +76,7 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
             self._folder.cleanup()
 
 
-def compiled(sources: Path, folder: str) -> Path:
+def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     """Compile the C files in `sources` into `folder`, and return the path of the library."""
     from setuptools import Distribution, Extension
 
@@ -74,7 +87,8 @@ def compiled(sources: Path, folder: str) -> Path:
         sorted(map(str, sources.glob("*.c"))),
         define_macros=[("_GNU_SOURCE", "1"), ("SOURCES", str(checksum))],
         # Calls to hidden functions are direct, and can be inlined within a file.
-        extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden"],
+        extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden", *flags],
+        extra_link_args=flags,
     )
     command: Any = Distribution({"ext_modules": [extension]}).get_command_obj("build_ext")
     command.build_lib = folder

@@ -3,6 +3,8 @@
 #include "functions.h"
 #include "timing.h"
 
+#include <assert.h>
+
 static PyMethodDef functions[] = {
     {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
     {"find_stale", find_stale, METH_VARARGS,
@@ -28,6 +30,13 @@ static PyModuleDef module = {
     .m_methods = functions,
 };
 
+/* Returns whether this build evaluates the argument of assert(). */
+static int assertions_are_active(void) {
+    int active = 0;
+    assert((active = 1));
+    return active;
+}
+
 PyMODINIT_FUNC PyInit__compiled(void) {
     int (*const parts[])(PyObject *) = {add_node, add_table, add_front,   add_kept,  add_sender,
                                         add_sums, add_lease, add_columns, add_poller,
@@ -37,5 +46,7 @@ PyMODINIT_FUNC PyInit__compiled(void) {
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)
         if (parts[i](result)) Py_CLEAR(result);
     if (result != NULL && PyModule_AddIntConstant(result, "SOURCES", SOURCES)) Py_CLEAR(result);
+    if (result != NULL && PyModule_AddIntConstant(result, "ASSERTIONS", assertions_are_active()))
+        Py_CLEAR(result);
     return result;
 }
