@@ -1,0 +1,1 @@
+"""Compares Dynamo's calls with blind puts and gets, on healthy clusters and with nodes down."""
