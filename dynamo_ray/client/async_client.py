@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.background import BackgroundLoop, User
     from dynamo_ray.client.staleness import Staleness
 
+T = TypeVar("T")
 UPDATE_TRIES = 5
 UPDATE_PAUSE_S = 0.1
 
@@ -219,9 +221,8 @@ class AsyncClient:
         check_change(change, "found.context")
         ttl_ms_of(ttl_s)
         options = self._options(self._get_options, timeout_s=budget.timeout_s)
-        turn = await self._shared.turn(
-            self._shared.turns, key_bytes(key), options.timeout_s, budget
-        )
+        budget.begin(self._shared.traffic.overall_s(options.timeout_s))
+        turn = await self._lock(key_bytes(key), budget)
         try:
             with budget.step() as left_s:
                 return turn, await self.get(key, timeout_s=left_s)
@@ -245,9 +246,9 @@ class AsyncClient:
         budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
-        keeps_expiry = value is not None and ttl_s is None and found.expiry_ms > 0
-        if keeps_expiry:
-            row = (*row[:-1], absolute_ttl(found.expiry_ms))
+        expiry_ms = found.expiry_ms if value is not None and ttl_s is None else 0
+        if keeps_expiry := expiry_ms > 0:
+            row = (*row[:-1], absolute_ttl(expiry_ms))
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
             if budget.is_exhausted and unknown is not None:
@@ -268,7 +269,7 @@ class AsyncClient:
                     raise
                 # This attempt was not applied, but an earlier one may be (rule known-outcomes).
                 with budget.step():
-                    await asyncio.sleep(UPDATE_PAUSE_S)
+                    await self._in_loop(partial(asyncio.sleep, UPDATE_PAUSE_S))
         assert unknown is not None
         raise unknown
 
@@ -427,8 +428,18 @@ class AsyncClient:
 
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
         """Acquire the lock under which this process reads and then writes `key`."""
-        with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
-            return await self._shared.turns.take(key, left_s)
+        lock = self._new_lock(key)
+        if not lock.try_take():
+            with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
+                await self._in_loop(partial(lock.take, left_s))
+        return lock
+
+    def _new_lock(self, key: bytes) -> UpdateLock:
+        return UpdateLock(self._shared.turns, key)
+
+    async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a step that needs the event loop, even if the call does not (caller_thread.py)."""
+        return await wait()
 
     @property
     def exact(self) -> AsyncExactKeys:
@@ -498,7 +509,7 @@ class AsyncClient:
         self._check_loop()
         if self._in_flight.closed:
             raise ClosedError("the client is closed; connect again")
-        if quorum is None and strict is None and timeout_s is None:
+        if quorum is None and strict is None and timeout_s is None:  # saves a call
             return usual
         return usual.overridden(name, quorum, strict, timeout_s)
 

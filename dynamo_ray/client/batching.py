@@ -39,6 +39,8 @@ class BatchOptions(NamedTuple):
         self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
     ) -> BatchOptions:
         """Return these options with a caller's arguments. `name` is that of the quorum argument."""
+        if quorum is None and strict is None and timeout_s is None:
+            return self
         request = RequestOptions(
             self.request.quorum if quorum is None else quorum_of(name, quorum),
             self.request.strict if strict is None else bool_of("strict", strict),

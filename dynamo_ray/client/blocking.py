@@ -22,6 +22,7 @@ from dynamo_ray.client.background import (
 )
 from dynamo_ray.client.blocking_exact import ExactKeys
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.caller_thread import CallerThreadClient
 from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
@@ -190,12 +191,14 @@ class Client(BlockingMethods):
         """
         budget = TimeBudget(timeout_s)
         with SyncUpdateLock() as turn:
-            found: Found = self._run(
+            found: Found = self._run_here(
                 lambda client: turn.begin(client.begin_update, key, change, ttl_s, budget),
                 timeout_s,
             )
             changed = change(value_to_update(found, resolver))
-            written: Written = self._call("write_back", key, changed, found, budget, ttl_s)
+            written: Written = self._run_here(
+                lambda client: client.write_back(key, changed, found, budget, ttl_s)
+            )
             return written
 
     @wraps_async(AsyncClient.get_many)
@@ -334,6 +337,16 @@ class Client(BlockingMethods):
             return inner.run(self._with_options(inner.client, operation))
         limit_s = self._limit_s(timeout_s)
         return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
+
+    def _run_here(self, operation: Operation, timeout_s: float | None = None) -> Any:
+        """Like `_run`, but in the calling thread if its requests can take the fast path there."""
+        inner = self._shared.held.get(os.getpid())
+        client, direct = (None, None) if inner is None else (inner.client, inner.direct)
+        if client is None or direct is None or "trace" in self._options or is_exiting():
+            return self._run(operation, timeout_s)
+        if self._options:
+            client = client.with_options(**self._options)
+        return CallerThreadClient(client, self, direct).run(operation)
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
         if timeout_s is None:

@@ -87,7 +87,7 @@ class DirectCalls:
     def delete(
         self, key: Key, context: bytes | None, arguments: Arguments, defaults: Arguments
     ) -> Written | None:
-        if not _are_supported(arguments, DELETE_ARGUMENTS, defaults):
+        if (arguments or defaults) and not _are_supported(arguments, DELETE_ARGUMENTS, defaults):
             return None
         return self._write(put_row(key, None, context, None), arguments, defaults)
 
@@ -97,8 +97,12 @@ class DirectCalls:
         options = self._put_options
         if arguments or defaults:
             options = _overridden(options, "w", defaults, arguments)
+        return self.write(row, options)
+
+    def write(self, row: Row, options: BatchOptions) -> Written | None:
+        """Send a put or delete whose arguments have been checked."""
         context = self._send(row, options)
-        return None if context is None else Written(context)
+        return None if context is None else tuple.__new__(Written, (context,))
 
     def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         sender = self.requests.sender

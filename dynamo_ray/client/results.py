@@ -15,6 +15,7 @@ from dynamo_ray.core.versions.version import (
     EXPIRY_AT,
     KIND_AT,
     PAYLOAD_AT,
+    SIMPLE_EXPIRY,
     WALL_AT,
     Kind,
     State,
@@ -172,6 +173,8 @@ class Found(Kept):
         state = self._state
         if state is None or never_expires(state):
             return 0
+        if is_simple(state):
+            return int.from_bytes(state[SIMPLE_EXPIRY]) if state[KIND_AT] == Kind.VALUE else 0
         expiries = [v.expiry_ms for v in decode(state).versions if v.kind == Kind.VALUE]
         return 0 if 0 in expiries else max(expiries, default=0)
 
@@ -203,9 +206,11 @@ def state_of(found: Found) -> State:
 
 
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
-    check_plain(found.values)
-    value = found.resolved(resolver)
-    return resolved_bytes(value) if found.found else None
+    values, resolver = found.values, resolver_of(resolver)
+    check_plain(values)
+    if len(values) > 1:
+        return resolved_bytes(found.resolved(resolver))
+    return values[0] if values else None
 
 
 def left_ms(found: Found, now_ms: int) -> int:

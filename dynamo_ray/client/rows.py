@@ -11,7 +11,7 @@ from itertools import accumulate
 from operator import add, index
 from struct import Struct
 from types import NoneType
-from typing import Any, SupportsFloat, TypeVar
+from typing import Any, TypeVar
 
 from dynamo_ray import runtime
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
@@ -301,7 +301,8 @@ def int_of(what: str, given: Any) -> int:
 def seconds_of(name: str, given: Any) -> float:
     """Convert the argument called `name` to a float. Raises WrongTypeError for a non-number."""
     kind = type(given).__name__
-    if isinstance(given, SupportsFloat) and not isinstance(given, str) and "bool" not in kind:
+    # `hasattr` is many times quicker than `isinstance` with typing.SupportsFloat.
+    if hasattr(given, "__float__") and not isinstance(given, str) and "bool" not in kind:
         try:
             return float(given)
         except OverflowError:

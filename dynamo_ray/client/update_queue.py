@@ -2,6 +2,9 @@
 
 The locks are only an optimization: without them, concurrent updates of a key would create siblings,
 but no write would be lost. So a lock may safely expire, and does so after HOLD_S seconds.
+
+Any thread can take a free lock and end it, with atomic dict operations only (see background.py).
+Waiting for a lock needs the event loop.
 """
 
 from __future__ import annotations
@@ -11,42 +14,48 @@ import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from types import TracebackType
 from typing import Any, TypeVar
+
+from dynamo_ray import runtime
 
 T = TypeVar("T")
 HOLD_S = 5.0
 
 
 class UpdateLock:
-    __slots__ = ("_key", "_timer", "_turns")
+    """One update's claim on a key. It may be ended at any time, even before it has been taken."""
+
+    __slots__ = ("_turns", "has_ended", "key", "taken_at")
 
     def __init__(self, turns: UpdateQueue, key: bytes) -> None:
         self._turns = turns
-        self._key = key
-        self._timer: asyncio.TimerHandle | None = turns.loop.call_later(
-            HOLD_S, self.end, context=Context()
-        )
+        self.key = key
+        self.has_ended = False
+        self.taken_at = runtime.monotonic()
+
+    def try_take(self) -> bool:
+        """Take the lock if nobody holds it or waits for it, and return whether that was so."""
+        return self._turns.try_take(self)
+
+    async def take(self, timeout_s: float | None) -> None:
+        """Wait for the lock. After `timeout_s`, return without it: the update runs anyway."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._turns.enqueue(self)
+        except TimeoutError:
+            pass
+        except BaseException:  # the lock may have been granted at the same moment
+            self.end()
+            raise
 
     def end(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-            self._turns.release(self._key)
-
-    def end_soon(self) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed, so no update is waiting
-            self._turns.loop.call_soon_threadsafe(self.end)
+        self.has_ended = True
+        self._turns.release(self)
 
     def __enter__(self) -> UpdateLock:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.end()
 
 
@@ -75,43 +84,62 @@ class SyncUpdateLock:
     def __exit__(self, *_: object) -> None:
         self._has_exited = True
         if self._turn is not None:
-            self._turn.end_soon()
+            self._turn.end()
 
 
 class UpdateQueue:
+    """The locks of all keys, and the updates that wait for them, in order of arrival."""
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._waiting: dict[bytes, deque[asyncio.Future[None]]] = {}
+        self._holders: dict[bytes, UpdateLock] = {}
+        # Only the event loop changes these two.
+        self._waiting: dict[bytes, deque[tuple[UpdateLock, asyncio.Future[None]]]] = {}
+        self._expiries: dict[bytes, asyncio.TimerHandle] = {}
 
     async def take(self, key: bytes, timeout_s: float | None = None) -> UpdateLock:
-        """Acquire the lock that serializes the updates of `key`.
+        """Acquire the lock that serializes the updates of `key`; see `UpdateLock.take`."""
+        lock = UpdateLock(self, key)
+        if not lock.try_take():
+            await lock.take(timeout_s)
+        return lock
 
-        If it is not free within `timeout_s`, return a dummy lock, so that the update runs anyway.
-        """
+    def try_take(self, lock: UpdateLock) -> bool:
+        return lock.key not in self._waiting and self._holders.setdefault(lock.key, lock) is lock
+
+    def enqueue(self, lock: UpdateLock) -> asyncio.Future[None]:
+        granted: asyncio.Future[None] = self.loop.create_future()
+        waiting = self._waiting.setdefault(lock.key, deque())
+        waiting.append((lock, granted))
+        if len(waiting) == 1:  # another thread may have ended its lock before it could see this one
+            self._grant(lock.key)
+        return granted
+
+    def release(self, lock: UpdateLock) -> None:
+        if self._holders.get(lock.key) is lock:
+            self._holders.pop(lock.key, None)
+        if lock.key in self._waiting:
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so no update is waiting
+                self.loop.call_soon_threadsafe(self._grant, lock.key, context=Context())
+
+    def _grant(self, key: bytes) -> None:
+        """Give a free lock to the first waiting update, and make it expire if others still wait."""
+        if (expiry := self._expiries.pop(key, None)) is not None:
+            expiry.cancel()
         waiting = self._waiting.get(key)
-        if waiting is None:
-            self._waiting[key] = deque()
-            return UpdateLock(self, key)
-        mine: asyncio.Future[None] = self.loop.create_future()
-        waiting.append(mine)
-        try:
-            async with asyncio.timeout(timeout_s):
-                await mine
-        except TimeoutError:
-            if mine.done() and not mine.cancelled():
-                return UpdateLock(self, key)
-            return await UpdateQueue(self.loop).take(key)
-        except asyncio.CancelledError:
-            if mine.done() and not mine.cancelled():  # the lock was granted at the same moment
-                self.release(key)
-            raise
-        return UpdateLock(self, key)
-
-    def release(self, key: bytes) -> None:
-        waiting = self._waiting[key]
         while waiting:
-            following = waiting.popleft()
-            if not following.done():
-                following.set_result(None)
-                return
-        del self._waiting[key]
+            lock, granted = waiting[0]
+            if not granted.done():
+                holder = self._holders.setdefault(key, lock)
+                if holder is not lock:
+                    left_s = max(0.0, holder.taken_at + HOLD_S - runtime.monotonic())
+                    self._expiries[key] = self.loop.call_later(
+                        left_s, holder.end, context=Context()
+                    )
+                    return
+                lock.taken_at = runtime.monotonic()
+                granted.set_result(None)
+                if lock.has_ended:  # its thread was interrupted
+                    self._holders.pop(key, None)
+            waiting.popleft()
+        self._waiting.pop(key, None)

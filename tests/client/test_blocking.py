@@ -15,12 +15,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 
 import dynamo_ray
 from dynamo_ray.client import async_client as client_module
+from dynamo_ray.client.caller_thread import CallerThreadClient
 from dynamo_ray.client.exact import AsyncExactKeys
 from dynamo_ray.client.update_queue import HOLD_S
 from dynamo_ray.cluster.connecting import connect
@@ -432,11 +434,12 @@ def test_interrupted_update_does_not_delay_next_one(
     client: dynamo_ray.Client, monkeypatch: pytest.MonkeyPatch, space: str
 ) -> None:
     keys: Any = client if space == "ordinary" else client.exact
-    kind = dynamo_ray.AsyncClient if space == "ordinary" else AsyncExactKeys
+    kind = CallerThreadClient if space == "ordinary" else AsyncExactKeys
     key, get = fresh("hot"), kind.get
 
     async def slowly(self: Any, *args: Any, **options: Any) -> Any:
-        await asyncio.sleep(0.3)
+        pause = partial(asyncio.sleep, 0.3)
+        await (self._in_loop(pause) if space == "ordinary" else pause())
         return await get(self, *args, **options)
 
     monkeypatch.setattr(kind, "get", slowly)

@@ -29,7 +29,7 @@ def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:
             assert len(order) <= 2
         await asyncio.gather(*working)
         assert order == [number for number in range(20) for _ in range(2)]
-        assert not turns._waiting
+        assert not turns._waiting and not turns._holders
 
     story(scenario)
 
@@ -45,7 +45,7 @@ def test_cancelled_update_is_skipped_in_queue() -> None:
         waiting[1].cancel()  # cancelled just as its turn comes
         (await asyncio.wait_for(waiting[2], 0.5)).end()
         (await asyncio.wait_for(waiting[3], 0.5)).end()
-        assert not turns._waiting
+        assert not turns._waiting and not turns._holders
 
     story(scenario)
 
@@ -64,7 +64,7 @@ def test_slow_update_loses_its_turn_after_time_limit(monkeypatch: pytest.MonkeyP
         assert not third.done()
         following.end()
         (await third).end()
-        assert not turns._waiting
+        assert not turns._waiting and not turns._holders
 
     story(scenario)
 
@@ -95,9 +95,46 @@ def test_turn_granted_to_interrupted_thread_is_released() -> None:
         assert await interrupted.begin(begin) == "found"
         with SyncUpdateLock() as turn:
             await turn.begin(begin)
-            assert turns._waiting
+            assert turns._holders
         await asyncio.sleep(0.01)
-        assert not turns._waiting
+        assert not turns._waiting and not turns._holders
+
+    story(scenario)
+
+
+def test_lock_that_ends_while_it_is_awaited_is_not_kept() -> None:
+    async def scenario() -> None:
+        turns = UpdateQueue(asyncio.get_running_loop())
+        interrupted = UpdateLock(turns, b"hot")
+        with await turns.take(b"hot"):
+            waiting = asyncio.ensure_future(interrupted.take(None))
+            await asyncio.sleep(0)
+            interrupted.end()
+        await waiting
+        assert UpdateLock(turns, b"hot").try_take()
+
+    story(scenario)
+
+
+def test_new_update_does_not_overtake_a_waiting_one() -> None:
+    async def scenario() -> None:
+        turns = UpdateQueue(asyncio.get_running_loop())
+        with await turns.take(b"hot"):
+            waiting = asyncio.ensure_future(turns.take(b"hot"))
+            await asyncio.sleep(0)
+        assert not UpdateLock(turns, b"hot").try_take()
+        (await waiting).end()
+
+    story(scenario)
+
+
+def test_lock_that_ends_just_before_another_is_queued_is_passed_on() -> None:
+    async def scenario() -> None:
+        turns = UpdateQueue(asyncio.get_running_loop())
+        following = UpdateLock(turns, b"hot")
+        with await turns.take(b"hot"):
+            assert not following.try_take()
+        assert turns.enqueue(following).done()
 
     story(scenario)
 
