@@ -74,6 +74,7 @@ setup_commands:
 #   RAY_AUTH_MODE=token                Requires the token for joining the Ray cluster.
 #   RAY_enable_autoscaler_v2=0         The newer autoscaler counts a head of type `local` as a
 #                                      worker, and therefore does not start the last machine.
+#   RAY_USAGE_STATS_REPORT_URL=        Stops the head from reporting that usage statistics are off.
 # Keep the other gRPC keepalive settings at their defaults. Use dedicated machines, because
 # `ray stop` stops all Ray processes on a machine.
 # If this file has changed, `ray up` restarts Ray and all storage nodes, unless you pass
@@ -86,6 +87,7 @@ head_start_ray_commands:
     RAY_AUTH_MODE=token
     RAY_gcs_storage=rocksdb RAY_gcs_storage_path=/var/lib/ray-gcs
     RAY_enable_autoscaler_v2=0
+    RAY_USAGE_STATS_REPORT_URL=
     RAY_gcs_rpc_server_reconnect_timeout_s=86400
     RAY_gcs_rpc_server_connect_timeout_s=60
     RAY_health_check_timeout_ms=600000

@@ -29,6 +29,7 @@ import ray  # noqa: E402
 import uvloop  # noqa: E402
 
 from benchmarks import bare, peers, relay, report, workloads  # noqa: E402
+from dynamo_ray.actors.offline_ray import offline  # noqa: E402
 
 BASELINE = bare.WireFloor().name
 
@@ -42,15 +43,16 @@ def own_ray() -> Iterator[None]:
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     folder = tempfile.mkdtemp(dir="/tmp")  # keeps Ray's Unix socket paths short enough
     try:
-        ray.init(
-            address="local",
-            _temp_dir=folder,
-            include_dashboard=False,
-            object_store_memory=100 * 2**20,
-            log_to_driver=False,
-            logging_level=logging.ERROR,
-            num_cpus=2,
-        )
+        with offline():
+            ray.init(
+                address="local",
+                _temp_dir=folder,
+                include_dashboard=False,
+                object_store_memory=100 * 2**20,
+                log_to_driver=False,
+                logging_level=logging.ERROR,
+                num_cpus=2,
+            )
         yield
     finally:
         ray.shutdown()

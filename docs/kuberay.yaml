@@ -89,6 +89,7 @@ spec:
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}
               - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+              - {name: RAY_USAGE_STATS_REPORT_URL, value: ""}
               - {name: DYNAMO_RAY_HOME, value: /var/lib/dynamo_ray/home}
             resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
             ports: [{containerPort: 6379, name: gcs}]

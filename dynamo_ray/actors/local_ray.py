@@ -2,7 +2,8 @@
 
 Each such Ray cluster gets its own temporary directory and ports, and is shut down by pid, so other
 Ray clusters on the machine are unaffected. It listens only on loopback, so other machines cannot
-reach it and it survives a change of the machine's IP address.
+reach it and it survives a change of the machine's IP address. It sends nothing to other machines
+(offline_ray.py).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dynamo_ray.actors.offline_ray import RAY_COMMAND, offline, replaced
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles import write_private
 
@@ -82,7 +84,7 @@ def start_here() -> None:
     atexit.register(_stop_local, temp_dir, os.getpid())
     keep_token_private(make=True)
     try:
-        with preserve_handlers(), _loopback_only():
+        with preserve_handlers(), _loopback_only(), offline():
             ray.init(
                 address="local",
                 namespace="dynamo_ray",
@@ -106,13 +108,14 @@ def _loopback_only() -> Iterator[None]:
     from ray._private import ray_constants
 
     before = os.environ.get(LOOPBACK_ONLY)
-    saved = ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
     os.environ[LOOPBACK_ONLY] = "0"
-    ray_constants.ENABLE_RAY_CLUSTER = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False
     try:
-        yield
+        with (
+            replaced(ray_constants, "ENABLE_RAY_CLUSTER", False),
+            replaced(ray_constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False),
+        ):
+            yield
     finally:
-        ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = saved
         os.environ.pop(LOOPBACK_ONLY)
         if before is not None:
             os.environ[LOOPBACK_ONLY] = before
@@ -190,7 +193,7 @@ def launch() -> dict[str, Any]:
         # If `ray[client]` is installed, Ray starts its server, by default on a fixed port.
         ports.append("ray-client-server-port")
     command = [
-        str(Path(sys.executable).with_name("ray")),
+        *RAY_COMMAND,
         "start",
         "--head",
         f"--temp-dir={temp_dir}",

@@ -245,7 +245,7 @@ def _join(ray: dict[str, Any], home: Path) -> None:
     ports = local_ray._free_ports(5)
     _ran(
         [
-            str(Path(sys.executable).with_name("ray")),
+            *local_ray.RAY_COMMAND,
             "start",
             f"--address={ray['address']}",
             "--node-ip-address=127.0.0.1",

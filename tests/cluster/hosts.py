@@ -66,7 +66,7 @@ while :; do sleep 86400 & wait; done
 PROFILE = f"""
 export PATH={Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin
 export PYTHONPATH={ROOT}:{ROOT / ".editable"}
-export RAY_AUTH_MODE=token RAY_USAGE_STATS_ENABLED=0
+export RAY_AUTH_MODE=token RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
 """
 
 
@@ -114,6 +114,8 @@ class Host:
         (folder / "tmp").chmod(0o1777)
         for script in (".profile", ".bashrc"):
             (folder / "home" / script).write_text(PROFILE)
+        # `ray up` creates this file. Without it, Ray's head looks for cloud metadata servers.
+        (folder / "home" / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
         self.pid = 0
         self.power_on()
 

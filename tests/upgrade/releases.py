@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.actors.offline_ray import RAY_COMMAND
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 OLD, NEW = "old", "new"
@@ -19,6 +21,13 @@ OLD, NEW = "old", "new"
 FIRST_RELEASE = ROOT / "tests/stored/release-0.1.0.tar.xz"
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
+# Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
+# at startup, and so switches to this checkout's command.
+OFFLINE_RAY = f"""
+import os, sys
+if sys.orig_argv[1:3] == [{str(Path(sys.executable).with_name("ray"))!r}, "start"]:
+    os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[2:]])
+"""
 
 
 def sources(commit: str | None, folder: Path) -> Path:
@@ -42,6 +51,7 @@ def sources(commit: str | None, folder: Path) -> Path:
                 )
         with tarfile.open(archived if commit else FIRST_RELEASE) as archive:
             archive.extractall(source, filter="data")
+        (folder / "sitecustomize.py").write_text(OFFLINE_RAY)
     (folder / "dynamo_ray").symlink_to(source / "dynamo_ray")
     (folder / "dynamo_ray_cli").symlink_to(source / "cli")
     return folder

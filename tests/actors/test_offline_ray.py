@@ -1,0 +1,123 @@
+"""Tests that no Ray cluster that this project starts contacts another machine.
+
+Every Python process of the cluster runs with a hook that records and blocks such attempts, so these
+tests send nothing even if they fail.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.upgrade.releases import sources
+
+ROOT = Path(__file__).resolve().parents[2]
+
+HOOK = """
+import ipaddress, os, socket, sys
+
+def note(name, text):
+    with open(os.path.join(os.environ["NOTES"], name), "a") as file:
+        print(text, file=file)
+
+def is_this_machine(host):
+    try:
+        family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
+        with socket.socket(family) as probe:
+            probe.bind((host, 0))
+    except (ValueError, OSError):
+        return host in (None, "localhost", "::1")
+    return True
+
+def block(event, arguments):
+    if event in ("socket.getaddrinfo", "socket.gethostbyname", "socket.gethostbyaddr"):
+        host = arguments[0]
+    elif event in ("socket.connect", "socket.sendto") and isinstance(arguments[1], tuple):
+        host = arguments[1][0]
+    else:
+        return
+    if not is_this_machine(host):
+        note("blocked", host)
+        raise socket.gaierror(f"the test blocks {host}")
+
+sys.addaudithook(block)
+note("processes", " ".join(sys.orig_argv[:4]))
+"""
+# The last line shows that the hook works. If it does not, the numeric address still sends nothing.
+PROGRAM = """
+import contextlib, os, socket
+from dynamo_ray.actors import local_ray
+
+with contextlib.ExitStack() as stack:
+    {start}
+    import ray
+    assert ray.get(ray.remote(lambda: os.environ["HOME"]).remote(), timeout=100) == {home!r}
+with contextlib.suppress(socket.gaierror):
+    socket.getaddrinfo("192.0.2.1", 80, flags=socket.AI_NUMERICHOST)
+"""
+LAUNCH = (
+    "head = local_ray.launch(); stack.callback(local_ray.end, head); local_ray.use(head);"
+    " from dynamo_ray.actors.attaching import attach_ray; attach_ray()"
+)
+BENCHMARK = "from benchmarks.floor import own_ray; stack.enter_context(own_ray())"
+STARTS = [
+    pytest.param("local_ray.start_here()", id="in this process"),
+    pytest.param(LAUNCH, id="in the background"),
+    pytest.param(BENCHMARK, id="benchmark", marks=pytest.mark.slow),
+]
+
+
+def run(program: str, folder: Path, *paths: Path, more_hook: str = "") -> list[str]:
+    """Run a program that starts Ray, with `folder`/home as HOME. Return the hosts it asked for."""
+    (folder / "home").mkdir()
+    (folder / "sitecustomize.py").write_text(HOOK + more_hook)
+    (folder / "blocked").touch()
+    # A proxy on this machine would carry a request past the hook.
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("RAY_") and not name.lower().endswith("_proxy")
+    }
+    own = {
+        "HOME": str(folder / "home"),
+        "NOTES": str(folder),
+        "PYTHONPATH": os.pathsep.join(map(str, (folder, *paths))),
+        "RAY_OVERRIDE_RESOURCES": '{"TPU": 4}',  # makes Ray look for the TPUs' metadata
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=folder,
+        env=inherited | own,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=250,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    processes = (folder / "processes").read_text()
+    assert "log_monitor.py" in processes, "Ray's own processes must have the hook"
+    # This process sends its requests in the background, possibly after the program has ended.
+    assert "dashboard.py" not in processes
+    return (folder / "blocked").read_text().split()
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("start", STARTS)
+def test_ray_contacts_no_other_machine_and_leaves_home_alone(start: str, tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    assert run(PROGRAM.format(start=start, home=str(home)), tmp_path, ROOT) == ["192.0.2.1"]
+    assert {one.name for one in home.iterdir()} <= {".ray"}  # holds Ray's own token
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_ray_of_an_earlier_release_contacts_no_other_machine(tmp_path: Path) -> None:
+    old = sources("", tmp_path / "old")
+    program = "from dynamo_ray.actors import local_ray; local_ray.end(local_ray.launch())"
+    # Python loads only the first sitecustomize on its path, so the hook must include this one.
+    assert run(program, tmp_path, old, more_hook=(old / "sitecustomize.py").read_text()) == []
