@@ -52,9 +52,9 @@ rsync_exclude: ["**/.git", "**/.venv"]
 
 # Install the newest wheel of this release, because older builds may remain in the directory.
 setup_commands:
-  - pip install --constraint ~/dynamo_ray/constraints.txt $(ls -t ~/dynamo_ray/dynamo_ray-0.6.0-*.whl | head -1)
+  - pip install --constraint ~/dynamo_ray/constraints.txt $(ls -t ~/dynamo_ray/dynamo_ray-0.7.0.dev0-*.whl | head -1)
   # Force a reinstall, because pip would skip a rebuilt wheel that has the same version number.
-  - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.6.0-*.whl | head -1)
+  - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.7.0.dev0-*.whl | head -1)
 
 # Why each Ray setting is needed:
 #   RAY_gcs_storage=rocksdb            Lets the head restart without losing all actors.

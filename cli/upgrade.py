@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 WAIT_S = 600.0
 ROLLBACK_ADVICE = "to roll back, see docs/upgrading.md"
+# Two development builds can have the same version number and feature level.
+REBUILT_ADVICE = "; to restart them with another build of this version, add --all"
 OFF = "off"
 
 
@@ -49,7 +51,8 @@ def upgrade(
     if not as_json:
         _show(plan)
     if not (plan.turns or plan.ends):
-        render.log(f"all members of {name} {as_wanted} already")
+        hint = REBUILT_ADVICE if ".dev" in plan.version else ""
+        render.log(f"all members of {name} {as_wanted} already{hint}")
     elif confirmed(change, _describe(name, plan)):
         _run_upgrade(name, wait, everybody, plan.encrypt)
         render.log(f"all members of {name} {as_wanted}")
@@ -82,9 +85,17 @@ def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -
 
 
 def _show(plan: Upgrade) -> None:
+    from dynamo_ray.core.membership.rolling import release_name
+
     heads = ["MEMBER", "STATE", "RUNS", "INSTALLED", "MACHINE"]
     rows = [
-        [one.name, one.state, one.runs or "-", one.installed or "-", one.machine or "-"]
+        [
+            one.name,
+            one.state,
+            release_name(one.runs, one.level, (one.installed, one.installed_level)) or "-",
+            release_name(one.installed, one.installed_level, (one.runs, one.level)) or "-",
+            one.machine or "-",
+        ]
         for one in plan.members
     ]
     if plan.encrypt is not None:

@@ -246,10 +246,11 @@ def test_every_page_starts_with_title() -> None:
 
 def test_version_matches_changelog_and_deployment_files() -> None:
     version = dynamo_ray.__version__
-    releases = re.findall(r"^## (\d\S+) \(\d{4}-\d\d-\d\d\)$", PAGES["CHANGELOG.md"], re.MULTILINE)
-    assert releases[0] == version
+    heading = re.findall(r"^## (.*)$", PAGES["CHANGELOG.md"], re.MULTILINE)[0]
+    date = "unreleased" if ".dev" in version else r"\d{4}-\d\d-\d\d"
+    assert re.fullmatch(rf"{re.escape(version)} \({date}\)", heading)
     for file in ("cluster.yaml", "docs/kuberay.yaml"):
-        wheels = re.findall(r"dynamo_ray-([\d.]+)-\S*\.whl", (ROOT / file).read_text("utf-8"))
+        wheels = re.findall(r"dynamo_ray-([\w.]+)-\S*\.whl", (ROOT / file).read_text("utf-8"))
         assert set(wheels) == {version}, file
 
 

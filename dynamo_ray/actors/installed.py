@@ -20,16 +20,18 @@ from ray import cloudpickle
 # Enough for a very busy machine; usually it takes a second.
 LOAD_S = 180.0
 _PATHS = "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
+# The feature level is the LATEST of this module. The earliest releases lack it.
+_LEVELS = "dynamo_ray.core.membership.levels"
 # Import everything that a member loads, to notice a half-finished installation.
 _IMPORT_CODE = (
     " import dynamo_ray, dynamo_ray.actors.members, dynamo_ray.server.node;"
-    " print(dynamo_ray.__version__)"
+    f" print(dynamo_ray.__version__, int(getattr(sys.modules.get({_LEVELS!r}), 'LATEST', 0)))"
 )
 _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return the release, machine name and encryption mode of the member that runs this function.
+    """Return the release, level, machine name and encryption mode of the member that runs this.
 
     `label` is the Ray label that holds the machine's name.
     """
@@ -39,16 +41,19 @@ def running(actor: Any, label: str) -> dict[str, Any]:
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
     return {
         "runs": version,
+        "level": int(getattr(sys.modules.get(_LEVELS), "LATEST", 0)),
         "machine": machine,
         "lasts": "Lasting" in class_names,
         "encrypt": encrypt,
     }
 
 
-def installed(actor: Any) -> dict[str, str]:
+def installed(actor: Any) -> dict[str, Any]:
+    """Return the release and level that the member would run after a restart."""
     output, problem = _run_python(_IMPORT_CODE)
     if output and not problem:
-        return {"installed": output.split()[-1], "problem": ""}
+        *_, version, level = output.split()
+        return {"installed": version, "installed_level": int(level), "problem": ""}
     return {"installed": "", "problem": problem or "importing it printed no version"}
 
 

@@ -87,7 +87,7 @@ def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
     """Return the members, each annotated with the release that is installed on its machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
-    silent = {"installed": "", "problem": SILENT}
+    silent: dict[str, Any] = {"installed": "", "problem": SILENT}
     return tuple(
         replace(one, **results.get((one.machine, ""), silent)) if one.machine else one
         for one in observed.members
@@ -129,9 +129,9 @@ def _run_at_each(
     observed: ObservedCluster,
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
-) -> dict[tuple[str, str], dict[str, str]]:
+) -> dict[tuple[str, str], dict[str, Any]]:
     # Calls one member per (machine, host) pair. `what(host)` gives the function and its arguments.
-    results: dict[tuple[str, str], dict[str, str]] = {}
+    results: dict[tuple[str, str], dict[str, Any]] = {}
     waiting = [one for one in observed.members if places[one.name][0]]
     while first := {places[one.name]: one for one in reversed(waiting)}:
         calls = {}

@@ -15,16 +15,19 @@ from dynamo_ray.cluster.directory import (
     keep_encryption,
     secret_with_redis,
 )
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     INTERRUPTED,
     TEMP_COORDINATOR,
     MemberState,
     failures,
+    release_name,
     restart_blockers,
     restart_order,
     risks,
     sole_blocker,
+    with_other_level,
     with_other_tls,
     without_tls,
 )
@@ -37,6 +40,8 @@ from dynamo_ray.wire.encryption import SECRET
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster
 
+# Builds with the same version number may differ in their features, so the level is compared too.
+RELEASE = VERSION, int(LATEST)
 POLL_S = 0.3
 # How long to wait for transient problems to clear before the first restart.
 SETTLE_S = 20.0
@@ -114,15 +119,17 @@ def _turns(
     members: tuple[MemberState, ...], encrypt: str | None, also: set[str]
 ) -> tuple[str, ...]:
     otherwise = set() if encrypt is None else with_other_tls(members, encrypt)
-    return restart_order(members, VERSION, also | otherwise)
+    return restart_order(members, VERSION, also | otherwise | with_other_level(members, LATEST))
 
 
 def _check_installed(members: tuple[MemberState, ...]) -> None:
     problems: dict[str, str] = {}
     for one in members:
-        if one.machine and one.installed != VERSION:
-            problem = f"found {one.installed}" if one.installed else one.problem
-            problems.setdefault(one.machine, problem)
+        if one.machine and (one.installed, one.installed_level) != RELEASE:
+            found = release_name(one.installed, one.installed_level, RELEASE)
+            if found != one.installed:
+                found += f" instead of level {LATEST:d}"
+            problems.setdefault(one.machine, f"found {found}" if found else one.problem)
     if problems:
         raise BadRequestError(
             f"dynamo-ray {VERSION} is not installed on every machine ({_by_machine(problems)});"
@@ -159,7 +166,7 @@ def _by_machine(problems: dict[str, str]) -> str:
 def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart, one at a time, each member whose release or encryption mode is out of date.
+    """Restart, one at a time, each member whose release, level or encryption mode is out of date.
 
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
@@ -278,7 +285,8 @@ class _Rollout:
         while True:
             status = rolling_restart.describe(self._cluster, member)
             is_new = status["state"] == "up" and status["pid"] != old_pid
-            if is_new and (status.get("runs"), status.get("encrypt")) == (VERSION, encrypt):
+            runs = status.get("runs"), status.get("level")
+            if is_new and runs == RELEASE and status.get("encrypt") == encrypt:
                 return
             now = time.monotonic()
             if status.get("recovery") != recovery:

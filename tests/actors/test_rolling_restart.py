@@ -9,6 +9,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import rolling_restart
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
 
 pytestmark = pytest.mark.ray
@@ -17,9 +18,10 @@ pytestmark = pytest.mark.ray
 @pytest.mark.parametrize("name", ["n2", "c1"])
 def test_renewed_member_restarts_at_same_address(cluster: dynamo_ray.Cluster, name: str) -> None:
     seen = rolling_restart.observe(cluster.name)
-    assert {one.runs for one in seen.members} == {VERSION}
+    assert {(one.runs, one.level) for one in seen.members} == {(VERSION, LATEST)}
     assert seen.lasting == {one.name for one in seen.members}
-    assert {one.installed for one in rolling_restart.with_installed(seen)} == {VERSION}
+    found = {(one.installed, one.installed_level) for one in rolling_restart.with_installed(seen)}
+    assert found == {(VERSION, LATEST)}
     member = next(one for one in seen.members if one.name == name)
     before, address = (seen.described[name][what] for what in ("pid", "address"))
     rolling_restart.restart(seen, member, member.encrypt)

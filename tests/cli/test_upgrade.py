@@ -63,6 +63,23 @@ def test_upgrade_shows_plan_and_progress(dr: Command, fake: FakeCluster) -> None
     assert done.err.endswith("all members of carts run 0.9\n")
 
 
+def test_upgrade_shows_levels_where_the_numbers_are_equal(dr: Command, fake: FakeCluster) -> None:
+    members = tuple(
+        replace(FOUND[0], runs="0.9", level=level, installed_level=8) for level in (7, 8)
+    )
+    fake.plan = replace(fake.plan, members=members)
+    rows = [" ".join(line.split()) for line in dr("upgrade", "--dry-run").err.splitlines()]
+    assert rows[1:3] == ["n1 up 0.9 (level 7) 0.9 (level 8) east", "n1 up 0.9 0.9 east"]
+
+
+@pytest.mark.parametrize("version", ["0.9", "0.9.dev0"])
+def test_upgrade_suggests_all_only_for_a_development_build(
+    dr: Command, fake: FakeCluster, version: str
+) -> None:
+    fake.plan = replace(fake.plan, version=version, turns=())
+    assert ("add --all" in dr("upgrade").err) is (version != "0.9")
+
+
 @pytest.mark.parametrize(("words", "code"), [(("--dry-run",), 0), ((), 2)])
 def test_upgrade_changes_nothing_without_confirmation(
     dr: Command, fake: FakeCluster, words: tuple[str, ...], code: int

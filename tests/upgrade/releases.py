@@ -19,6 +19,16 @@ ROOT = HERE.parents[1]
 OLD, NEW = "old", "new"
 # The output of `git archive 6de7724 dynamo_ray cli pyproject.toml`. Never regenerate it.
 FIRST_RELEASE = ROOT / "tests/stored/release-0.1.0.tar.xz"
+# The commit of each release to test against. Release 0.1.0 is stored in tests/stored.
+COMMITS = {
+    "0.1.0": "",
+    "0.2.0": "8137f47",
+    "0.3.0": "5900ce4",
+    "0.4.0": "68a73d2",
+    "0.5.0": "4883f88",
+    "0.6.0, level 5": "c3ef2f1a",
+    "0.6.0, level 8": "c8b8007c",
+}
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
 # Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
@@ -64,11 +74,11 @@ def release(place: Path, **more: str) -> dict[str, str]:
 
 
 class Installed:
-    """Release 0.1 and this checkout, side by side. New processes use the one installed last."""
+    """An earlier release and this checkout, side by side. New processes use the installed one."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, commit: str = "") -> None:
         self.folder = folder
-        sources("", folder / OLD)
+        sources(commit, folder / OLD)
         sources(None, folder / NEW)
         self.install(OLD)
 

@@ -27,17 +27,9 @@ from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.server.loopback import HOST, until
 from tests.server.loopback import run_for_real as run
-from tests.upgrade.releases import HERE, ROOT, release, sources
+from tests.upgrade.releases import COMMITS, HERE, ROOT, release, sources
 
 PAGE = ROOT / "docs/upgrading.md"
-# The commit of each release to test against. Release 0.1.0 is stored in tests/stored.
-COMMITS = {
-    "0.1.0": "",
-    "0.2.0": "8137f47",
-    "0.3.0": "5900ce4",
-    "0.4.0": "68a73d2",
-    "0.5.0": "4883f88",
-}
 SOME_S = 0.5
 
 
@@ -68,11 +60,12 @@ def worked(place: Path, address: str, token: str) -> dict[str, Any]:
         return dict(json.loads(output))
 
 
-FIRST, *BETWEEN, LAST = COMMITS
+FIRST, *BETWEEN, PREVIOUS, LAST = COMMITS
 
 
 @pytest.mark.parametrize(
-    "version", [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), LAST]
+    "version",
+    [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), PREVIOUS, LAST],
 )
 def test_clients_and_clusters_of_different_releases_work_together(
     version: str, tmp_path: Path
@@ -83,7 +76,8 @@ def test_clients_and_clusters_of_different_releases_work_together(
             address, token = server.stdout.readline().split()
             result = worked(client, address, token)
             assert result["failed"] == [] and result["requests"] > 10
-            assert result["version"] == (version if client is old else dynamo_ray.__version__)
+            number = version.partition(",")[0] if client is old else dynamo_ray.__version__
+            assert result["version"] == number
     if version < "0.3":
         with running(old, "serving.py", str(tmp_path / "again")) as server:
             address, token = server.stdout.readline().split()
@@ -141,5 +135,5 @@ def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_
 
 def test_upgrading_page_has_a_row_for_each_release() -> None:
     section = PAGE.read_text("utf-8").split("## Compatibility")[1].split("## ")[0]
-    rows = re.findall(r"^\| (\d\.\d\.\d) \|", section, re.MULTILINE)
+    rows = re.findall(r"^\| (\d\.\d\.\d[^|]*) \|", section, re.MULTILINE)
     assert rows == list(COMMITS)

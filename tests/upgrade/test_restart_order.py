@@ -14,6 +14,7 @@ from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import upgrading
 from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.rolling import GONE, MemberState, in_order
@@ -33,7 +34,7 @@ class FakeCluster:
 
     def __init__(self, *coordinators: str) -> None:
         self.found = {
-            name: MemberState(name, role, "up", OLD, VERSION, "", "here")
+            name: MemberState(name, role, "up", OLD, VERSION, "", "here", installed_level=LATEST)
             for role, names in ((NODE_ROLE, ("n1", "n2", "n3")), (COORDINATOR_ROLE, coordinators))
             for name in names
         }
@@ -86,7 +87,9 @@ class FakeCluster:
         self.pids[member.name] += 1
         state = "failed" if member.name == self.broken else "up"
         encrypt = member.encrypt if self.ignores else encrypt
-        self.found[member.name] = replace(member, state=state, runs=VERSION, encrypt=encrypt)
+        self.found[member.name] = replace(
+            member, state=state, runs=VERSION, level=member.installed_level, encrypt=encrypt
+        )
         self.suspected.pop(member.name, None)
 
     def describe(self, cluster: str, member: MemberState) -> dict[str, Any]:
@@ -95,7 +98,7 @@ class FakeCluster:
             self.ending = ""
             return {"state": "up", "pid": self.pids[member.name] - 1, "runs": known.runs}
         description = {"state": known.state, "pid": self.pids[member.name], "runs": known.runs}
-        description["encrypt"] = known.encrypt
+        description |= {"encrypt": known.encrypt, "level": known.level}
         return {**description, "problem": "no disk"} if known.state == "failed" else description
 
     @contextmanager
@@ -150,10 +153,32 @@ def test_upgrade_restarts_members_one_by_one_when_healthy(fake: FakeCluster) -> 
 
 def test_upgrade_of_all_members_restarts_up_to_date_ones_too(fake: FakeCluster) -> None:
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs=VERSION)
+        fake.found[name] = replace(one, runs=VERSION, level=LATEST)
     assert upgrading.upgrade("carts", dry_run=False, timeout_s=5).turns == ()
     upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5, everybody=True)
     assert fake.done == ["n1", "n2", "n3", "c1", "c2"] == list(upgrade.turns)
+
+
+def test_members_with_the_same_number_but_another_level_are_restarted(fake: FakeCluster) -> None:
+    levels = {"n2": LATEST - 1, "c1": LATEST + 1}
+    for name, one in fake.found.items():
+        fake.found[name] = replace(one, runs=VERSION, level=levels.get(name, LATEST))
+    upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5)
+    assert fake.done == ["n2", "c1"] == list(upgrade.turns)
+
+
+def test_installed_build_with_another_level_is_refused(fake: FakeCluster) -> None:
+    fake.found["n2"] = replace(fake.found["n2"], installed_level=5)
+    with pytest.raises(BadRequestError, match=rf"found {VERSION} \(level 5\) instead of level \d"):
+        upgrading.upgrade("carts", dry_run=False, timeout_s=5)
+    assert fake.done == []
+
+
+def test_upgrade_stops_at_a_member_that_comes_back_with_another_level(fake: FakeCluster) -> None:
+    fake.found["n1"] = replace(fake.found["n1"], installed_level=5)  # installed after the check
+    with pytest.raises(TimeoutError, match="n1 did not come back"):
+        upgrading.execute("carts", 0.05)
+    assert fake.done == ["n1"]
 
 
 def test_dry_run_restarts_no_member(fake: FakeCluster) -> None:
@@ -211,7 +236,7 @@ def test_next_upgrade_removes_a_leftover_substitute_coordinator(
 
     which = ("restart", "stop_substitute")[ends]
     for name in ("n1", "n2", "n3"):
-        fake.found[name] = replace(fake.found[name], runs=VERSION)
+        fake.found[name] = replace(fake.found[name], runs=VERSION, level=LATEST)
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
         broken.setattr(rolling_restart, which, interrupted)
         upgrading.execute("carts", 5)
@@ -224,7 +249,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs="" if name == "n2" else VERSION)
+        fake.found[name] = replace(one, runs="" if name == "n2" else VERSION, level=LATEST)
     monkeypatch.setattr(upgrading, "SETTLE_S", 0.05)
     with pytest.raises(UnavailableError, match="n2 is too busy to report which release it runs"):
         upgrading.execute("carts", 5)
@@ -232,7 +257,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
 
     def in_the_end(cluster: str) -> ObservedCluster:
         seen = observe(cluster)
-        fake.found["n2"] = replace(fake.found["n2"], runs=VERSION)
+        fake.found["n2"] = replace(fake.found["n2"], runs=VERSION, level=LATEST)
         return seen
 
     monkeypatch.setattr(rolling_restart, "observe", in_the_end)
@@ -248,7 +273,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
 def kept(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Put all members on the current release; return a log of the saved encryption settings."""
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs=VERSION)
+        fake.found[name] = replace(one, runs=VERSION, level=LATEST)
     written: list[str] = []
     monkeypatch.setattr(
         upgrading,

@@ -1,4 +1,4 @@
-"""Tests upgrading a real cluster from release 0.1 to this checkout without a failed request."""
+"""Tests upgrading a real cluster from earlier releases to this one without a failed request."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ import pytest
 import dynamo_ray
 from dynamo_ray import NodeStatus
 from dynamo_ray.cluster.lifecycle import status
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
-from tests.upgrade.releases import NEW, OLD, Installed, Working
+from tests.upgrade.releases import COMMITS, NEW, OLD, Installed, Working
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
-def installed(tmp_path: Path) -> Iterator[Installed]:
-    found = Installed(tmp_path)
+def installed(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Installed]:
+    """A running cluster of release 0.1.0, or of the release that is given as a parameter."""
+    found = Installed(tmp_path, COMMITS[getattr(request, "param", "0.1.0")])
     folder = str(tmp_path / "data")
     found.dr("start", "carts", "--nodes", "4", "--partitions", "16", "--data-dir", folder)
     try:
@@ -60,6 +62,32 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
         client.exact.put("begins now", b"1")
     installed.dr("verify")
     assert "already" in installed.dr("upgrade")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("installed", "level"), [("0.6.0, level 5", 5), ("0.6.0, level 8", 8)], indirect=["installed"]
+)
+def test_both_builds_of_one_number_are_told_apart_and_upgraded(
+    installed: Installed, level: int
+) -> None:
+    with ExitStack() as stack:
+        clients = [Working(installed, release, release) for release in (OLD, NEW)]
+        for client in clients:
+            stack.callback(client.kill)
+        installed.install(NEW)
+        output = installed.dr("upgrade", "--yes", "--json")
+        results = [client.end() for client in clients]
+    assert [one["failed"] for one in results] == [[], []]
+    members = json.loads(output[output.index("{") :])["members"]
+    found = {(one["runs"], one["level"], one["installed_level"]) for one in members}
+    assert found == {("0.6.0", level, LATEST)}
+    assert "already" in installed.dr("upgrade")
+    addresses = [one["address"] for one in seen(installed).coordinators]
+    with dynamo_ray.connect(address=addresses, token=installed.place()[1]) as client:
+        client.exact.put("key", b"value")
+        client.exact.renew("key", ttl_s=60)  # needs level 8
+    installed.dr("verify")
 
 
 def started_again(installed: Installed, name: str, version: str) -> NodeStatus:

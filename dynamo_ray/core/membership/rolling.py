@@ -30,7 +30,8 @@ class MemberState:
 
     `runs` is the release that the member is running, and `installed` is the release that it would
     run after a restart. Each is empty if unknown. `problem` is the error, if any, from importing
-    the installed release. `encrypt` is the member's TLS mode.
+    the installed release. `encrypt` is the member's TLS mode. `level` and `installed_level` are the
+    feature levels of the two releases (levels.py), or 0 if unknown.
     """
 
     name: str
@@ -41,6 +42,8 @@ class MemberState:
     problem: str = ""
     machine: str = ""
     encrypt: str = ""
+    level: int = 0
+    installed_level: int = 0
 
 
 def restart_order(
@@ -56,6 +59,16 @@ def restart_order(
     ]
     waiting.sort(key=lambda one: (one.state not in INTERRUPTED, *_sort_key(one.role, one.name)))
     return tuple(one.name for one in waiting)
+
+
+def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
+    return {one.name for one in found if one.level != level}
+
+
+def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
+    """Return `version`, with its level if only that tells it from the release `beside`."""
+    is_ambiguous = version == beside[0] and level != beside[1]
+    return f"{version} (level {level})" if is_ambiguous else version
 
 
 def with_other_tls(found: Iterable[MemberState], how: str) -> set[str]:
