@@ -82,6 +82,7 @@ class FakeCluster:
         assert self.is_taken
         assert not any(one.get("hints") for one in seen.described.values())
         assert not self.ending
+        assert len(self.done) < 50, "the upgrade restarts members without end"
         self.ending = member.name
         self.done.append(member.name)
         self.pids[member.name] += 1
