@@ -39,7 +39,7 @@ from tests.core.histories import dot, state, version
 from tests.core.test_requests import KEYS, ROUTING, keys_of_different_routes, put_of
 
 WALL = 1_000
-HELD = state(version(dot("a", 1), b"v"))
+HELD = state(version(dot("a", 1), b"v")._replace(wall_ms=0))  # too old for a delayed repair
 MINTED = Minted([HELD], [clock_of(HELD)])
 OWNERS = ROUTING.ring.owners(partition_of(b"k", 16))
 GET = ClientGet([b"k"])
@@ -660,12 +660,37 @@ def test_split_put_tries_slow_nodes_last() -> None:
     assert (of_twin.node, of_twin.message.keys) == (OWNERS[1], [TWIN])
 
 
-def test_strict_put_sends_a_copy_to_owner_suspected_at_its_start() -> None:
+def strict_put_with_a_suspected_owner() -> tuple[Coordinator, ToNode, ToNode]:
     at = coordinator()
     gone = frozenset({OWNERS[2]})
     at.on_suspected(gone, gone, 0.0, WALL)
     (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
-    assert [copy.node for copy in reply(at, mint, MINTED)] == list(OWNERS[1:])
+    owner, stand_in = reply(at, mint, MINTED)
+    assert owner.node == OWNERS[1] and stand_in.node not in OWNERS
+    assert stand_in.message.hint_for == OWNERS[2]
+    assert reply(at, stand_in, Merged()) == [], "a stand-in must not count towards W"
+    return at, owner, stand_in
+
+
+def test_strict_put_leaves_the_copy_of_a_suspected_owner_at_a_stand_in() -> None:
+    at, owner, _ = strict_put_with_a_suspected_owner()
+    (done,) = to_client(reply(at, owner, Merged()))
+    assert not done.failures and at.in_flight == 0
+
+
+@pytest.mark.parametrize("fault", ["lost", "suspected", "overloaded"])
+def test_strict_put_tries_a_suspected_owner_once_it_is_needed(fault: str) -> None:
+    at, owner, _ = strict_put_with_a_suspected_owner()
+    if fault == "lost":
+        out = at.on_failure(owner.call, True, 0.2, WALL)
+    elif fault == "suspected":
+        out = at.on_suspected(frozenset(OWNERS[1:]), frozenset({owner.node}), 0.2, WALL)
+    else:
+        out = reply(at, owner, Refused(Code.OVERLOADED))
+    (last_resort,) = [one for one in out if isinstance(one, ToNode) and one.node == OWNERS[2]]
+    assert not to_client(out) and not last_resort.message.hint_for
+    (done,) = to_client(reply(at, last_resort, Merged(), 0.3))
+    assert not done.failures
 
 
 def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:

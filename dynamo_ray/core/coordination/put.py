@@ -2,7 +2,8 @@
 
 A node counts towards W once it has persisted the delta. The copy for an unresponsive or overloaded
 owner goes to a stand-in, which counts towards W unless the put is strict (Dynamo §4.5, §4.6). If
-there is no stand-in, the put keeps trying the owner until the deadline.
+there is no stand-in, the put keeps trying the owner until the deadline. An owner that is already
+suspected gets a strict put only if the other owners do not suffice.
 
 A put is reported as failed only if no node can have applied it. Otherwise it is reported as
 successful or as "outcome unknown" (rule known-outcomes).
@@ -69,6 +70,7 @@ class Put:
     _reason = ""
     _failure_code = Code.UNAVAILABLE
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
+    _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
     _was_resent = False  # a late mint has sent the nodes a second state
 
     def __init__(
@@ -278,7 +280,8 @@ class Put:
         for owner in self._route.owners:
             if owner in (minter, stood_in):
                 continue
-            if owner in self._route.suspected and not self._strict:
+            if owner in self._route.suspected:
+                self._skipped += (owner,) if self._strict else ()
                 effects += self._stand_in_for(owner)
             else:
                 effects += self._send(owner)
@@ -295,6 +298,8 @@ class Put:
         if node not in self._pending:
             return None
         self._pending.discard(node)
+        if node in self._route.suspected and node in self._hint_for.values():
+            return []  # a skipped owner, which already has a stand-in
         return self._stand_in_for(self._hint_for.get(node, node))
 
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
@@ -335,6 +340,9 @@ class Put:
             return []
         effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
+            if self._skipped and self._counted(self._acks | self._pending) < self._w:
+                skipped, self._skipped = self._skipped, ()
+                effects += [effect for owner in skipped for effect in self._send(owner)]
             received = self._counted(self._acks)
             outstanding = self._pending | self._silent | self._deferred
             possible = self._counted(outstanding | self._acks)
