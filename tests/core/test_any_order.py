@@ -333,10 +333,9 @@ def _play(driver: Driver, steps: list[tuple[str, int]]) -> None:
         getattr(driver, what)(which)
     while driver.exchanges:
         driver.told(0)
-    driver.now += 100
-    driver.tick(0)
-    driver.now += 100
-    driver.tick(0)
+    for _ in range(6):  # the answers, the follow-up work, and the reads for delayed repairs
+        driver.now += 100
+        driver.tick(0)
     assert sorted(driver.answered) == list(range(len(driver.asked)))
     assert at.in_flight == 0 and not at._refused
     assert not at._by_call and not at._unanswered and at.wakes_at() is None

@@ -8,7 +8,6 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.coordination.coordinator import ToNode
 from dynamo_ray.core.coordination.staleness import (
     QUANTILES,
     Lag,
@@ -134,5 +133,7 @@ def test_get_answered_by_fast_path_is_counted_once_in_reply_order() -> None:
     }
     at.on_handed_over(begun, True)
     out, awaited = at.take_over(begun, True, calls, 0.1, WALL + 100)
-    assert awaited == [] and {one.node for one in out if isinstance(one, ToNode)} == {*OWNERS[1:]}
+    assert awaited == out == []
+    at.on_tick(0.2, WALL + 200)
+    assert [one.node for one in at.on_tick(0.3, WALL + 300)] == list(OWNERS), "a delayed repair"
     assert at.missed.to_dict() == {"reads": 1, "missed_by_age_ms": {"5": 1}}

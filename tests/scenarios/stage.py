@@ -114,6 +114,7 @@ class Stage:
             self.actors[name].machine = None
 
     def restart(self, name: str) -> None:
+        self.now_s += 0.1  # so that earlier versions are too old for a delayed read repair
         self.actors[name].begin()
 
     def suspect(self, *names: str) -> None:

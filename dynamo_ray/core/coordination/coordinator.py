@@ -7,11 +7,11 @@ read repair.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Hashable, Sequence
 from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import Failed
+from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, QueuedRequest
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
@@ -42,9 +42,12 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     Send,
 )
-from dynamo_ray.core.versions.version import decode
+from dynamo_ray.core.messages.options import RequestOptions
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
+# The sender of the gets that a coordinator makes for delayed read repairs. Nobody awaits them.
+REPAIRER = "delayed repair"
+REPAIR_OPTIONS = RequestOptions(quorum=1, strict=True)
 
 
 class Coordinator(BaseCoordinator[Operation]):
@@ -53,6 +56,7 @@ class Coordinator(BaseCoordinator[Operation]):
         self.repaired = 0
         self.missed = StaleReads()
         self.speculation = Speculation()
+        self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
 
     def allows_fast_path(self, client: Hashable, now: float) -> bool:
@@ -108,6 +112,17 @@ class Coordinator(BaseCoordinator[Operation]):
         elif isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
 
+    def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
+        """Record what gets on the fast path have found.
+
+        `keys` has each key whose repair is delayed, with its size. `missed_ms` has the ages of the
+        writes that answers have missed.
+        """
+        for key, size in keys:
+            self.delayed_repairs.add(key, size)
+        for age in missed_ms:
+            self.missed.add(age)
+
     def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
         # No node was slow when the request began, or the fast path would not have taken it.
         return self._operations(request, frozenset())[1]
@@ -150,7 +165,24 @@ class Coordinator(BaseCoordinator[Operation]):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:
                 self._perform(operation, put.retry_deferred())
+        for keys in self.delayed_repairs.on_tick():
+            self._read_for_repair(keys)
         return out + self._effects()
+
+    def _read_for_repair(self, keys: Sequence[bytes]) -> None:
+        get, deadline = ClientGet(keys, REPAIR_OPTIONS), self._now + self._times.linger_s
+        for operation in self._split(QueuedRequest(REPAIRER, None, get, deadline))[1]:
+            self._begin(operation)
+
+    def _without_recent(self, operation: Operation, effects: Sequence[Send | Done]) -> list[Any]:
+        """Return a get's last effects without the read repairs that can wait."""
+        left: list[Any] = []
+        for effect in effects:
+            if not isinstance(effect, Send) or not isinstance(effect.message, Merge):
+                left.append(effect)
+            elif repair := self.delayed_repairs.filter(effect.message, operation.begun_ms):
+                left.append(Send(effect.node, repair))
+        return left
 
     def _split(self, request: QueuedRequest) -> tuple[RowResults, list[Operation]]:
         return self._operations(request, self.speculation.slow)
@@ -182,6 +214,8 @@ class Coordinator(BaseCoordinator[Operation]):
 
     def _on_done(self, operation: Operation, outcome: PutOutcome | GetOutcome) -> None:
         results, group = operation.results, operation.group
+        if operation.request.client is REPAIRER:
+            return
         if isinstance(outcome, PutOutcome):
             assert isinstance(results, PutRequest)
             if outcome.failures:
@@ -202,6 +236,8 @@ class Coordinator(BaseCoordinator[Operation]):
         machine, now = operation.state_machine, self._now
         ring, suspected = self.routing.ring, self.routing.suspected
         is_closed, may_send = machine.closed, now < operation.end
+        if is_closed and isinstance(machine, Get) and operation.request.client is not REPAIRER:
+            effects = self._without_recent(operation, effects)
         unsent: list[Send] = []
         for effect in effects:
             if isinstance(effect, Done):
@@ -293,11 +329,11 @@ class Coordinator(BaseCoordinator[Operation]):
         else:
             effects = operation.on_end(sent.send, end)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:
-                self._count_missed(operation.begun_ms, operation.state_machine)
+                self._count_missed(operation, operation.state_machine)
         self._perform(operation, effects)
 
-    def _count_missed(self, began_ms: int, get: Get) -> None:
-        for state in get.missed:
-            newest_ms = max([v.wall_ms for v in decode(state).versions], default=math.inf)
-            self.missed.add(began_ms - newest_ms)
+    def _count_missed(self, operation: Operation, get: Get) -> None:
+        for state in get.missed if operation.request.client is not REPAIRER else ():
+            if (age := age_ms(state, operation.begun_ms)) is not None:
+                self.missed.add(age)
         get.missed.clear()

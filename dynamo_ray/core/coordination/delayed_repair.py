@@ -1,0 +1,72 @@
+"""Delays the read repair of versions that are only milliseconds old.
+
+A get of a busy key often overtakes a put whose copies are still in flight. Repairing those owners
+would only send them what they are about to receive. So the coordinator notes the key, reads it
+again one or two ticks later, and repairs whatever differs then. A busy key thus costs at most one
+more read per tick.
+
+The age comes from system clocks, which may be wrong. That changes only when a repair is made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo_ray.core.messages.messages import COLUMNS, Merge, with_rows
+from dynamo_ray.core.versions.repeats import has_marks, marked_puts
+from dynamo_ray.core.versions.version import decode, put_ids_of
+
+RECENT_MS = 100
+MAX_KEYS = 1000  # per tick; later gets or anti-entropy repair the rest
+
+
+def age_ms(state: bytes, wall_ms: int) -> int | None:
+    """Return how long before `wall_ms` a state's newest version was minted, if it has any."""
+    return min((wall_ms - version.wall_ms for version in decode(state).versions), default=None)
+
+
+def _may_be_in_flight(state: bytes, wall_ms: int) -> bool:
+    # Only the repair tells the owners to hide a put that was minted twice (rule one-event).
+    if has_marks(state) and not marked_puts(decode(state).clock).isdisjoint(put_ids_of(state)):
+        return False
+    age = age_ms(state, wall_ms)
+    return age is not None and age < RECENT_MS
+
+
+class DelayedRepairs:
+    """The keys to read again, each with the size of its state."""
+
+    def __init__(self, batch_bytes: int) -> None:
+        self._batch_bytes = batch_bytes // 2  # the states may grow meanwhile
+        self._new: dict[bytes, int] = {}
+        self._due: dict[bytes, int] = {}
+
+    def add(self, key: bytes, size: int) -> None:
+        if len(self._new) < MAX_KEYS:
+            self._new[key] = max(size, self._new.get(key, 0))
+
+    def filter(self, repair: Merge, read_at_ms: int) -> Merge | None:
+        """Delay the recent states of a read repair. Return the rest, which is to be sent now."""
+        rows = []
+        for row, (key, state) in enumerate(zip(repair.keys, repair.states, strict=True)):
+            if _may_be_in_flight(state, read_at_ms):
+                self.add(key, len(state))
+            else:
+                rows.append(row)
+        return with_rows(repair, COLUMNS[Merge], rows) if rows else None
+
+    def on_tick(self) -> list[list[bytes]]:
+        """Return the keys to read now, in batches whose states fit into one reply."""
+        due, self._due, self._new = self._due, self._new, {}
+        return list(self._batches(due))
+
+    def _batches(self, sizes: dict[bytes, int]) -> Iterator[list[bytes]]:
+        batch, total = list[bytes](), 0
+        for key, size in sorted(sizes.items()):
+            if batch and total + size > self._batch_bytes:
+                yield batch
+                batch, total = [], 0
+            batch.append(key)
+            total += size
+        if batch:
+            yield batch
