@@ -97,11 +97,17 @@ class CompiledNode:
 
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
         self._node = node
-        self.path = self._compiled = compiled.Node(node.replica.maps, FastResults)
+        limits, mint_ms = settings.limits, int(settings.times.message_s / 2 * 1000)
+        self.path = self._compiled = compiled.Node(
+            node.replica.maps,
+            FastResults,
+            mint_ms,
+            limits.batch_bytes,
+            limits.siblings,
+            limits.sibling_bytes,
+        )
         node.replica.puts.use_map_type(new_map)
         self._exact: ExactOwner | None = None
-        self._mint_ms = int(settings.times.message_s / 2 * 1000)
-        self._batch_bytes = settings.limits.batch_bytes
         self.hasher = CompiledHasher(compiled)
         self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open_epochs: tuple[bytes | None, ...] = ()
@@ -137,10 +143,10 @@ class CompiledNode:
             replica.doubted,
             self._epochs(ring) if self._node.handover.closed else ring.epochs,
             replica.hints.of_key,
+            replica.hints.room,
+            replica.delta_threshold,
             now_ms,
             wall_ms,
-            self._mint_ms,
-            self._batch_bytes,
         )
         return True
 

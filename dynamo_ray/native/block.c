@@ -28,7 +28,7 @@ enum { DOT_LIFE_END = PREFIX_SIZE + 8, DOT_END = DOT_SIZE };
 /* Field offsets in an unpacked simple state. */
 enum {
     LIFE_END = LIFE_AT + 8, COUNTER_END = COUNTER_AT + 8, DOT_COUNTER_END = DOT_COUNTER_AT + 8,
-    INDEX_AT = COUNTER_END, WALL_END = WALL_AT + 8, EXPIRY_AT = WALL_END,
+    INDEX_AT = COUNTER_END, WALL_END = WALL_AT + 8,
 };
 
 static const uint8_t ZEROS[EXPIRY_SIZE];

@@ -6,12 +6,13 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include <assert.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
 
-/* Inputs larger than this are left to Python, whose zlib and hashlib are faster for them. */
+/* Some work on larger inputs is left to Python, which has zlib and caches of hashes for it. */
 enum { LONG_BYTES = 1 << 14 };
 
 /* A borrowed range of bytes. `ptr` is NULL for an absent value. */
@@ -19,6 +20,21 @@ typedef struct {
     const uint8_t *ptr;
     size_t size;
 } Slice;
+
+static inline bool are_equal(Slice a, Slice b) {
+    if (a.ptr == NULL || b.ptr == NULL) return a.ptr == b.ptr;
+    return a.size == b.size && memcmp(a.ptr, b.ptr, a.size) == 0;
+}
+
+/* Return a new bytes object, or NULL with an exception set. */
+static inline PyObject *to_bytes(Slice bytes) {
+    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
+}
+
+/* Return the content of a bytes object. */
+static inline Slice slice_of(PyObject *bytes) {
+    return (Slice){(const uint8_t *)PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes)};
+}
 
 static inline uint16_t read_u16(const uint8_t *pos) { return (uint16_t)(pos[0] << 8 | pos[1]); }
 
@@ -63,6 +79,15 @@ static inline uint8_t *reserve(Buffer *buffer, size_t size) {
     return buffer->ptr + buffer->size;
 }
 
+/* Like `reserve`, but sets an exception if out of memory, and leaves the buffer usable. */
+static inline uint8_t *reserve_or_raise(Buffer *buffer, size_t size) {
+    uint8_t *pos = reserve(buffer, size ? size : 1); /* an empty buffer has no memory to point to */
+    if (pos != NULL) return pos;
+    buffer->failed = false;
+    PyErr_NoMemory();
+    return NULL;
+}
+
 /* Append `bytes` to the buffer. Returns false if out of memory. */
 static inline bool append_bytes(Buffer *buffer, Slice bytes) {
     if (bytes.size == 0) return true;
@@ -71,6 +96,12 @@ static inline bool append_bytes(Buffer *buffer, Slice bytes) {
     memcpy(pos, bytes.ptr, bytes.size);
     buffer->size += bytes.size;
     return true;
+}
+
+/* Append `size` bytes to the buffer. Returns false with an exception set if out of memory. */
+static inline bool append_or_raise(Buffer *buffer, const void *bytes, size_t size) {
+    return size == 0 ||
+           (reserve_or_raise(buffer, size) != NULL && append_bytes(buffer, (Slice){bytes, size}));
 }
 
 #endif

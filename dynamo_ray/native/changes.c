@@ -4,15 +4,19 @@
 
 #include "column.h"
 
-Changes *new_changes(PyObject *hints) {
-    Changes *changes = PyObject_New(Changes, &ChangesType);
-    if (changes == NULL) return NULL;
-    changes->rows = NULL;
-    changes->count = changes->cap = 0;
-    changes->keys = changes->states = (Buffer){NULL, 0, 0, false};
-    changes->growth = 0;
-    changes->hints = Py_NewRef(hints);
-    return changes;
+Changes *new_changes(void) { return (Changes *)PyType_GenericAlloc(&ChangesType, 0); }
+
+void drop_last_change(Changes *changes) {
+    size_t row = --changes->count;
+    Change *change = &changes->rows[row];
+    if (change->before != NULL) free_block(change->before);
+    Py_XDECREF(change->table);
+    Py_XDECREF(change->after);
+    Py_XDECREF(change->old_hints);
+    Py_XDECREF(change->hints);
+    Py_XDECREF(change->hinted_key);
+    changes->keys.size = key_start(changes, row);
+    changes->records.size = record_start(changes, row);
 }
 
 bool reserve_change_rows(Changes *changes, size_t rows) {
@@ -26,11 +30,19 @@ bool reserve_change_rows(Changes *changes, size_t rows) {
 }
 
 bool reserve_keys(Changes *to, const Changes *from) {
-    if (!reserve_change_rows(to, from->count)) return false;
-    return reserve(&to->keys, from->keys.size + 1) != NULL || PyErr_NoMemory() != NULL;
+    return reserve_change_rows(to, from->count) && reserve_or_raise(&to->keys, from->keys.size) &&
+           (from->hinted.size == 0 || reserve_or_raise(&to->hinted, from->hinted.size));
 }
 
 void copy_keys(Changes *to, const Changes *from) {
+    /* The changes are in the log by now, so nothing may need memory. */
+    assert(to->cap - to->count >= from->count && to->keys.cap - to->keys.size >= from->keys.size);
+    assert(to->hinted.cap - to->hinted.size >= from->hinted.size);
+    for (size_t i = 0; i < hinted_count(from); i++) {
+        HintedCopy copy = *hinted_at(from, i);
+        copy.row += to->count;
+        append_bytes(&to->hinted, (Slice){(const uint8_t *)&copy, sizeof copy});
+    }
     for (size_t row = 0; row < from->count; row++) {
         const Change *change = &from->rows[row];
         to->rows[to->count++] = (Change){.key_end = to->keys.size + change->key_end,
@@ -40,27 +52,21 @@ void copy_keys(Changes *to, const Changes *from) {
     to->growth += from->growth;
 }
 
-static PyObject *to_bytes(Slice bytes) {
-    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
-}
-
-static PyObject *hint_owners(const Changes *changes, size_t row) {
-    if (PyDict_GET_SIZE(changes->hints) == 0) return PyBytes_FromStringAndSize(NULL, 0);
-    PyObject *key = to_bytes(changed_key(changes, row));
-    PyObject *owners = key == NULL ? NULL : PyDict_GetItemWithError(changes->hints, key);
-    Py_XDECREF(key);
-    if (owners != NULL) return Py_NewRef(owners);
-    return PyErr_Occurred() ? NULL : PyBytes_FromStringAndSize(NULL, 0);
+static PyObject *or_empty(PyObject *bytes) {
+    return bytes != NULL ? Py_NewRef(bytes) : PyBytes_FromStringAndSize(NULL, 0);
 }
 
 static PyObject *build_item(const Changes *changes, ChangeField field, size_t row) {
-    const Block *before = changes->rows[row].before;
+    const Change *change = &changes->rows[row];
     switch (field) {
-    case PARTITIONS: return PyLong_FromUnsignedLong(changes->rows[row].partition);
+    case PARTITIONS: return PyLong_FromUnsignedLong(change->partition);
     case KEYS: return to_bytes(changed_key(changes, row));
-    case BEFORE: return before != NULL ? state_object(before) : Py_NewRef(Py_None);
-    case AFTER: return to_bytes(changed_state(changes, row));
-    default: return hint_owners(changes, row);
+    case BEFORE: return change->before != NULL ? state_object(change->before) : Py_NewRef(Py_None);
+    case OLD_HINTS: return or_empty(change->old_hints);
+    case HINTS: return or_empty(change->hints);
+    default:
+        if (field == AFTER && change->after != NULL) return Py_NewRef(change->after);
+        return to_bytes(change_record(changes, row));
     }
 }
 
@@ -88,22 +94,32 @@ static PyObject *changes_column(PyObject *changes, void *field) {
 }
 
 static PyObject *changes_size(Changes *changes, void *Py_UNUSED(unused)) {
-    return PyLong_FromSize_t(changes->states.size);
+    return PyLong_FromSize_t(changes->records.size);
+}
+
+static PyObject *changes_hinted(Changes *changes, void *Py_UNUSED(unused)) {
+    PyObject *list = PyList_New((Py_ssize_t)hinted_count(changes));
+    for (size_t i = 0; list != NULL && i < hinted_count(changes); i++) {
+        const HintedCopy *copy = hinted_at(changes, i);
+        Slice key = changed_key(changes, copy->row);
+        PyObject *item = Py_BuildValue("y#y#In", copy->owner, (Py_ssize_t)NODE_ID_SIZE, key.ptr,
+                                       (Py_ssize_t)key.size, changes->rows[copy->row].partition,
+                                       (Py_ssize_t)copy->size);
+        if (item == NULL) Py_CLEAR(list);
+        else PyList_SET_ITEM(list, (Py_ssize_t)i, item);
+    }
+    return list;
 }
 
 static Py_ssize_t changes_length(Changes *changes) { return (Py_ssize_t)changes->count; }
 
 static void changes_dealloc(Changes *changes) {
-    for (size_t row = 0; row < changes->count; row++) {
-        Change *change = &changes->rows[row];
-        if (change->before != NULL) free_block(change->before);
-        if (change->old_dot != NULL) free_block(change->old_dot);
-        Py_XDECREF(change->table);
-    }
+    while (changes->count) drop_last_change(changes);
     PyMem_Free(changes->rows);
     PyMem_Free(changes->keys.ptr);
-    PyMem_Free(changes->states.ptr);
-    Py_DECREF(changes->hints);
+    PyMem_Free(changes->records.ptr);
+    PyMem_Free(changes->put_ids.ptr);
+    PyMem_Free(changes->hinted.ptr);
     PyObject_Free(changes);
 }
 
@@ -118,8 +134,11 @@ static PyGetSetDef changes_attributes[] = {
     {"keys", changes_column, NULL, "The changed keys.", (void *)KEYS},
     {"before", changes_column, NULL, "Each key's old state, or None.", (void *)BEFORE},
     {"after", changes_column, NULL, "Each key's new state.", (void *)AFTER},
-    {"owners", changes_column, NULL, "The owners named in each key's hints.", (void *)OWNERS},
-    {"size", (getter)changes_size, NULL, "The size of the new states in bytes.", NULL},
+    {"records", changes_column, NULL, "Each change's log record.", (void *)RECORDS},
+    {"owners", changes_column, NULL, "The owners in each key's old hints.", (void *)OLD_HINTS},
+    {"hints", changes_column, NULL, "The owners in each key's new hints.", (void *)HINTS},
+    {"hinted", (getter)changes_hinted, NULL, "(owner, key, partition, size) of hinted copies.", NULL},
+    {"size", (getter)changes_size, NULL, "The size of the log records in bytes.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 

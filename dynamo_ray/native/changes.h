@@ -9,35 +9,47 @@
 #include "table.h"
 
 typedef struct {
-    Table *table;              /* NULL in a row that `copy_keys` made */
-    Block *before;             /* the replaced block, or NULL if the key is new */
-    Block *old_dot;            /* the dot previously stored under `before`'s put id, or NULL */
-    size_t key_end, state_end; /* end offsets in Changes.keys and Changes.states */
-    uint32_t partition, hash;  /* of the key */
-    bool dot_saved, was_deleted;
+    Table *table;               /* NULL in a row that `copy_keys` made */
+    Block *before;              /* the replaced block, or NULL if the key is new */
+    PyObject *after;            /* the new state if the log record is a delta, else NULL */
+    PyObject *old_hints, *hints; /* the owners in the key's hints before and after, or NULL */
+    PyObject *hinted_key;       /* the key, if the change has added a hint */
+    size_t key_end, record_end; /* end offsets in Changes.keys and Changes.records */
+    uint32_t partition, hash;   /* of the key */
+    uint32_t removed_count;     /* the number of its entries in Changes.put_ids */
 } Change;
+
+/* A copy that this node keeps as a stand-in for `owner`. Its state has `size` bytes. */
+typedef struct {
+    size_t row, size;
+    uint8_t owner[NODE_ID_SIZE];
+} HintedCopy;
 
 typedef struct {
     PyObject_HEAD
     Change *rows;
     size_t count, cap;
-    Buffer keys, states; /* the concatenated keys, and the concatenated new states */
-    int64_t growth;      /* net change in the size of the stored keys and states, in bytes */
-    PyObject *hints;     /* maps a key to the owners for which this node is a stand-in */
+    Buffer keys, records; /* the concatenated keys, and their log records: new states or deltas */
+    Buffer put_ids;       /* of the versions that the changes removed */
+    Buffer hinted;        /* an array of HintedCopy */
+    int64_t growth;       /* net change in the size of the stored keys and states, in bytes */
 } Changes;
 
-typedef enum { PARTITIONS, KEYS, BEFORE, AFTER, OWNERS } ChangeField;
+typedef enum { PARTITIONS, KEYS, BEFORE, AFTER, RECORDS, OLD_HINTS, HINTS } ChangeField;
 
 extern PyTypeObject ChangesType;
 
 /* Create an empty Changes object. Returns NULL with an exception set on failure. */
-Changes *new_changes(PyObject *hints);
+Changes *new_changes(void);
+
+/* Remove the last row, with its key and its log record. */
+void drop_last_change(Changes *changes);
 
 /* Reserve space for `rows` more rows. Returns false on error. */
 bool reserve_change_rows(Changes *changes, size_t rows);
 
-/* Append the partitions, keys and growth of `from`, but not its states. Copying cannot fail after
- * `reserve_keys`, which returns false on error. */
+/* Append the partitions, keys, hinted copies and growth of `from`, but not its states. Copying
+ * cannot fail after `reserve_keys`, which returns false on error. */
 bool reserve_keys(Changes *to, const Changes *from);
 void copy_keys(Changes *to, const Changes *from);
 
@@ -47,8 +59,8 @@ const Changes *column_changes(PyObject *column, ChangeField field);
 static inline size_t key_start(const Changes *changes, size_t row) {
     return row ? changes->rows[row - 1].key_end : 0;
 }
-static inline size_t state_start(const Changes *changes, size_t row) {
-    return row ? changes->rows[row - 1].state_end : 0;
+static inline size_t record_start(const Changes *changes, size_t row) {
+    return row ? changes->rows[row - 1].record_end : 0;
 }
 
 static inline Slice changed_key(const Changes *changes, size_t row) {
@@ -56,9 +68,17 @@ static inline Slice changed_key(const Changes *changes, size_t row) {
     return (Slice){changes->keys.ptr + start, changes->rows[row].key_end - start};
 }
 
-static inline Slice changed_state(const Changes *changes, size_t row) {
-    size_t start = state_start(changes, row);
-    return (Slice){changes->states.ptr + start, changes->rows[row].state_end - start};
+static inline Slice change_record(const Changes *changes, size_t row) {
+    size_t start = record_start(changes, row);
+    return (Slice){changes->records.ptr + start, changes->rows[row].record_end - start};
+}
+
+static inline size_t hinted_count(const Changes *changes) {
+    return changes->hinted.size / sizeof(HintedCopy);
+}
+
+static inline const HintedCopy *hinted_at(const Changes *changes, size_t index) {
+    return (const HintedCopy *)changes->hinted.ptr + index;
 }
 
 #endif

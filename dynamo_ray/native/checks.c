@@ -1,8 +1,6 @@
 /* Implements CRC-32 (by carry-less multiplication or "slicing by 8"), BLAKE2b and MD5. */
 #include "checks.h"
 
-#include <string.h>
-
 static uint32_t table[8][256];
 
 static bool can_fold(void), can_fold_wide(void), use_wide;
@@ -208,30 +206,6 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     for (int i = 0; i < 8; i++) state[i] ^= v[i] ^ v[i + 8];
 }
 
-void blake2b_16(uint8_t out[16], const uint8_t *head, size_t head_size, const uint8_t *body,
-                size_t body_size) {
-    uint64_t state[8], hashed = 0;
-    uint8_t block[BLOCK];
-    size_t filled = head_size;
-    memcpy(state, IV, sizeof state);
-    state[0] ^= 0x01010000u ^ 16; /* no key, 16 bytes of digest */
-    if (head_size) memcpy(block, head, head_size);
-    while (filled + body_size > BLOCK) { /* the last block, full or not, is compressed below */
-        size_t n = BLOCK - filled;
-        memcpy(block + filled, body, n);
-        body += n;
-        body_size -= n;
-        hashed += BLOCK;
-        compress(state, block, hashed, 0);
-        filled = 0;
-    }
-    if (body_size) memcpy(block + filled, body, body_size);
-    filled += body_size;
-    memset(block + filled, 0, BLOCK - filled);
-    compress(state, block, hashed + filled, 1);
-    for (int i = 0; i < 16; i++) out[i] = (uint8_t)(state[i / 8] >> 8 * (i % 8));
-}
-
 void mac_init(MacKey *mac, const uint8_t *key, size_t size) {
     uint8_t block[BLOCK] = {0};
     memcpy(mac->state, IV, sizeof mac->state);
@@ -240,33 +214,34 @@ void mac_init(MacKey *mac, const uint8_t *key, size_t size) {
     compress(mac->state, block, BLOCK, 0);
 }
 
-void mac_16(uint8_t out[16], const MacKey *mac, const uint8_t *const *slices,
-            const size_t *sizes, int count) {
-    uint64_t state[8], hashed = BLOCK;
+/* Set the initial state of a hash. Returns the number of bytes that it already covers. */
+static uint64_t begin_hash(uint64_t state[8], const MacKey *mac) {
+    memcpy(state, mac != NULL ? mac->state : IV, sizeof IV);
+    if (mac == NULL) state[0] ^= 0x01010000u ^ 16; /* no key, 16 bytes of digest */
+    return mac != NULL ? BLOCK : 0;
+}
+
+void blake2b_16(uint8_t out[16], const MacKey *mac, const Slice *pieces, int count) {
+    uint64_t state[8], hashed = begin_hash(state, mac);
     uint8_t block[BLOCK];
     size_t filled = 0;
-    memcpy(state, mac->state, sizeof state);
+    /* A block is compressed only once more input follows, because the last one is special. */
     for (int i = 0; i < count; i++)
-        for (size_t pos = 0; pos < sizes[i];) {
+        for (Slice rest = pieces[i]; rest.size;) {
             if (filled == BLOCK) {
-                hashed += BLOCK;
-                compress(state, block, hashed, 0);
+                compress(state, block, hashed += BLOCK, 0);
                 filled = 0;
             }
-            size_t left = sizes[i] - pos, n = left < BLOCK - filled ? left : BLOCK - filled;
-            memcpy(block + filled, slices[i] + pos, n);
+            for (; filled == 0 && rest.size > BLOCK; rest.ptr += BLOCK, rest.size -= BLOCK)
+                compress(state, rest.ptr, hashed += BLOCK, 0);
+            size_t n = rest.size < BLOCK - filled ? rest.size : BLOCK - filled;
+            memcpy(block + filled, rest.ptr, n);
             filled += n;
-            pos += n;
+            rest = (Slice){rest.ptr + n, rest.size - n};
         }
     memset(block + filled, 0, BLOCK - filled);
     compress(state, block, hashed + filled, 1);
     for (int i = 0; i < 16; i++) out[i] = (uint8_t)(state[i / 8] >> 8 * (i % 8));
-}
-
-static void hash_one(uint8_t out[16], const MacKey *mac, const uint8_t block[HASH_BLOCK],
-                     size_t size) {
-    if (mac != NULL) mac_16(out, mac, &block, &size, 1);
-    else blake2b_16(out, NULL, 0, block, size);
 }
 
 #if defined(__x86_64__)
@@ -293,7 +268,7 @@ TARGET_X4 static inline void mix_x4(U64x4 *a, U64x4 *b, U64x4 *c, U64x4 *d, U64x
 
 /* Hash the final block of four messages. `state` already covers the first `hashed` bytes. */
 TARGET_X4 static void finish_x4(uint8_t out[HASH_LANES][16], const uint64_t state[8],
-                                uint64_t hashed, const uint8_t blocks[HASH_LANES][HASH_BLOCK],
+                                uint64_t hashed, const uint8_t blocks[HASH_LANES][BLOCK],
                                 const size_t size[HASH_LANES]) {
     uint64_t words[16][HASH_LANES], digests[2][HASH_LANES];
     U64x4 m[16], v[16];
@@ -327,25 +302,44 @@ TARGET_X4 static void finish_x4(uint8_t out[HASH_LANES][16], const uint64_t stat
         for (int i = 0; i < 2; i++) memcpy(out[lane] + 8 * i, &digests[i][lane], 8);
 }
 
-void blake2b_16_x4(uint8_t out[HASH_LANES][16], const MacKey *mac,
-                   const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
-    uint64_t state[8];
-    if (!__builtin_cpu_supports("avx2")) {
-        for (int lane = 0; lane < HASH_LANES; lane++)
-            hash_one(out[lane], mac, blocks[lane], size[lane]);
-        return;
+/* Copy a message into a zero-padded block. Returns its size, or 0 if it does not fit. */
+static size_t fill_block(uint8_t block[BLOCK], const Message *message) {
+    size_t size = 0;
+    for (const Slice *piece = message->pieces; piece < message->pieces + MAX_PIECES; piece++) {
+        if (piece->size > BLOCK - size) return 0;
+        if (piece->size) memcpy(block + size, piece->ptr, piece->size);
+        size += piece->size;
     }
-    memcpy(state, mac != NULL ? mac->state : IV, sizeof state);
-    if (mac == NULL) state[0] ^= 0x01010000u ^ 16;
-    finish_x4(out, state, mac != NULL ? BLOCK : 0, blocks, size);
+    memset(block + size, 0, BLOCK - size);
+    return size;
+}
+
+/* Hash four messages with SIMD. Returns false unless the CPU can, and each fits into one block. */
+static bool hash_x4(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages) {
+    uint8_t blocks[HASH_LANES][BLOCK];
+    size_t sizes[HASH_LANES];
+    uint64_t state[8], hashed = begin_hash(state, mac);
+    if (!__builtin_cpu_supports("avx2")) return false;
+    for (int lane = 0; lane < HASH_LANES; lane++)
+        if ((sizes[lane] = fill_block(blocks[lane], &messages[lane])) == 0) return false;
+    finish_x4(out, state, hashed, (const uint8_t(*)[BLOCK])blocks, sizes);
+    return true;
 }
 #else
-void blake2b_16_x4(uint8_t out[HASH_LANES][16], const MacKey *mac,
-                   const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
-    for (int lane = 0; lane < HASH_LANES; lane++)
-        hash_one(out[lane], mac, blocks[lane], size[lane]);
+static bool hash_x4(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages) {
+    (void)out;
+    (void)mac;
+    (void)messages;
+    return false;
 }
 #endif
+
+void blake2b_16_each(uint8_t out[HASH_LANES][16], const MacKey *mac, const Message *messages,
+                     size_t count) {
+    assert(count <= HASH_LANES);
+    if (count == HASH_LANES && hash_x4(out, mac, messages)) return;
+    for (size_t i = 0; i < count; i++) blake2b_16(out[i], mac, messages[i].pieces, MAX_PIECES);
+}
 
 /* ---- MD5 */
 

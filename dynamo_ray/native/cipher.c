@@ -78,10 +78,6 @@ static PyObject *call_python(PyObject *cipher, const char *method, Slice bytes) 
     return result;
 }
 
-static Slice slice_of(PyObject *bytes) {
-    return (Slice){(const uint8_t *)PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes)};
-}
-
 bool encrypt_into(PyObject *cipher, Slice plain, Buffer *records) {
     if (Py_IS_TYPE(cipher, &CipherType)) return write_records((Cipher *)cipher, plain, records);
     PyObject *result = call_python(cipher, "encrypt", plain);
@@ -115,7 +111,7 @@ bool has_ended(PyObject *cipher) {
 /* ---- for Python */
 
 /* Free `buffer` and return its content. If that is lost, the connection must not continue. */
-static PyObject *to_bytes(Cipher *cipher, Buffer *buffer) {
+static PyObject *take_bytes(Cipher *cipher, Buffer *buffer) {
     PyObject *bytes = PyBytes_FromStringAndSize((char *)buffer->ptr, (Py_ssize_t)buffer->size);
     PyMem_Free(buffer->ptr);
     if (bytes == NULL) fail(cipher, NO_MEMORY);
@@ -128,7 +124,7 @@ static PyObject *cipher_encrypt(Cipher *cipher, PyObject *plain) {
     if (PyObject_GetBuffer(plain, &view, PyBUF_SIMPLE)) return NULL;
     if (!write_records(cipher, (Slice){view.buf, (size_t)view.len}, &records)) records.size = 0;
     PyBuffer_Release(&view);
-    return to_bytes(cipher, &records);
+    return take_bytes(cipher, &records);
 }
 
 static PyObject *cipher_decrypt(Cipher *cipher, PyObject *records) {
@@ -139,7 +135,7 @@ static PyObject *cipher_decrypt(Cipher *cipher, PyObject *records) {
     if (cap > INT_MAX || reserve(&plain, cap) == NULL) fail(cipher, NO_MEMORY);
     else plain.size = read_records(cipher, (Slice){view.buf, (size_t)view.len}, plain.ptr, cap);
     PyBuffer_Release(&view);
-    return to_bytes(cipher, &plain);
+    return take_bytes(cipher, &plain);
 }
 
 /* native_cipher(socket): return the Cipher of an `_ssl._SSLSocket`, or None. */

@@ -13,34 +13,13 @@ static bool within_limits(const ClientRequest *request, const Limits *limits) {
     for (size_t i = 0; i < request->count; i++) {
         const Row *row = &request->rows[i];
         if (row->key.size == 0 || row->key.size > limits->key_bytes) return false;
-        if (row->value.size > limits->value_bytes || row->value.size > LONG_BYTES) return false;
+        if (row->value.size > limits->value_bytes) return false;
         size += row->value.size;
     }
     return request->count == 1 || size <= limits->batch_bytes;
 }
 
 /* ---- parsing a frame */
-
-static void read_puts(ClientRequest *request, Reader *reader) {
-    Row *rows = request->rows;
-    size_t count = request->count;
-    if (read_array(reader) != count) reader->failed = true;
-    for (size_t i = 0; !reader->failed && i < count; i++) {
-        rows[i].value = read_bytes(reader);
-        if (rows[i].value.ptr == NULL) reader->failed = true;
-    }
-    if (read_array(reader) != count) reader->failed = true;
-    for (size_t i = 0; !reader->failed && i < count; i++)
-        if (read_bytes(reader).ptr != NULL) reader->failed = true; /* contexts need the slow path */
-    if (read_array(reader) != count) reader->failed = true;
-    for (size_t i = 0; !reader->failed && i < count; i++) {
-        rows[i].put_id = read_bytes(reader);
-        if (rows[i].put_id.size != PUT_ID_SIZE) reader->failed = true;
-    }
-    if (read_array(reader) != count) reader->failed = true;
-    for (size_t i = 0; !reader->failed && i < count; i++)
-        if (read_uint(reader) != 0) reader->failed = true; /* TTLs need the slow path */
-}
 
 /* Read the fields of a ClientExact that follow its keys, and fail unless it has only gets. */
 static void read_exact_gets(Reader *reader, size_t count) {
@@ -76,7 +55,7 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     }
     bool is_exact = request->kind == CLIENT_EXACT;
     if (is_exact) read_exact_gets(&reader, request->count);
-    if (request->kind == CLIENT_PUT) read_puts(request, &reader);
+    if (request->kind == CLIENT_PUT) read_put_columns(&reader, request->rows, request->count);
     uint64_t quorum = is_exact ? 0 : read_uint(&reader);
     request->is_strict = is_exact || read_bool(&reader);
     request->quorum = (uint32_t)quorum;
@@ -87,10 +66,19 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
 /* ---- parsing Python columns */
 
 static bool get_slice(PyObject *arg, Slice *slice) {
-    if (!PyBytes_CheckExact(arg)) return false;
-    slice->ptr = (const uint8_t *)PyBytes_AS_STRING(arg);
-    slice->size = (size_t)PyBytes_GET_SIZE(arg);
-    return true;
+    *slice = PyBytes_CheckExact(arg) ? slice_of(arg) : (Slice){NULL, 0};
+    return slice->ptr != NULL;
+}
+
+static bool get_optional_slice(PyObject *arg, Slice *slice) {
+    return get_slice(arg, slice) || arg == Py_None;
+}
+
+static bool get_ttl(PyObject *arg, uint64_t *ttl_ms) {
+    int overflow; /* gives -1, which like any negative number exceeds the limit once it is cast */
+    if (!PyLong_CheckExact(arg)) return false;
+    *ttl_ms = (uint64_t)PyLong_AsLongLongAndOverflow(arg, &overflow);
+    return *ttl_ms <= MAX_ENCODED_TTL;
 }
 
 bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns) {
@@ -110,12 +98,11 @@ bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject 
         if (!get_slice(PyTuple_GET_ITEM(column[KEYS], i), &row->key)) return false;
         row->value = (Slice){NULL, 0};
         if (!is_put) continue;
-        if (!get_slice(PyTuple_GET_ITEM(column[VALUES], i), &row->value)) return false;
+        if (!get_optional_slice(PyTuple_GET_ITEM(column[VALUES], i), &row->value)) return false;
         if (!get_slice(PyTuple_GET_ITEM(column[PUT_IDS], i), &row->put_id)) return false;
         if (row->put_id.size != PUT_ID_SIZE) return false;
-        if (PyTuple_GET_ITEM(column[CONTEXTS], i) != Py_None) return false;
-        PyObject *ttl = PyTuple_GET_ITEM(column[TTLS], i);
-        if (!PyLong_CheckExact(ttl) || PyObject_IsTrue(ttl)) return false;
+        if (!get_optional_slice(PyTuple_GET_ITEM(column[CONTEXTS], i), &row->context)) return false;
+        if (!get_ttl(PyTuple_GET_ITEM(column[TTLS], i), &row->ttl_ms)) return false;
     }
     return within_limits(request, limits);
 }

@@ -23,8 +23,7 @@ typedef struct {
 } ClientRequest;
 
 /* Parse a request into rows that point into the input. Both return false if it needs the slow path:
- * it is invalid, exceeds a limit, or has a delete, a context, a TTL, a large value or a write of an
- * exact key. */
+ * it is invalid, exceeds a limit, is a retried put, or writes an exact key. */
 bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
                        size_t size);
 bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns);

@@ -3,7 +3,7 @@
  * The `submit` methods send Mint or Fetch messages to the owners. The `take` methods process
  * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
  *
- * This replaces core/coordination/coordinator.py while the owners are healthy and reply as
+ * This replaces core/coordination/coordinator.py while the nodes of a route reply as
  * expected. Otherwise the request is handed over to the slow path: `end` reports the messages sent
  * and received so far, and the state machines continue from there.
  *
@@ -192,6 +192,9 @@ static void front_dealloc(Front *front) {
     PyMem_Free(front->peers);
     PyMem_Free(front->parsed.rows);
     for (int i = 0; i < REQUEST_KINDS; i++) PyMem_Free(front->stats[i].starts.ptr);
+    free_merge(&front->merge);
+    PyMem_Free(front->delayed.ptr);
+    PyMem_Free(front->missed_ms.ptr);
     PyMem_Free(front->body.ptr);
     PyMem_Free(front->seals.ptr);
     PyMem_Free(front->replies.ptr);
@@ -227,6 +230,9 @@ static PyMethodDef front_methods[] = {
      "Send the buffered messages. Return (answers, requests for the slow path), or None."},
     {"mint_latencies", (PyCFunction)front_mint_latencies, METH_NOARGS,
      "Return (connection index, mint count, sample latencies) per node since the last call."},
+    {"stale_reads", (PyCFunction)front_stale_reads, METH_NOARGS,
+     "Return what gets have found since the last call: (key, size) of each key whose repair is "
+     "delayed, and the age in ms of each write that an answer missed."},
     {"stats", (PyCFunction)front_stats, METH_NOARGS,
      "Return the metrics (gets, puts, exact gets), each as (keys answered, latency histogram)."},
     {NULL, NULL, 0, NULL},
@@ -239,6 +245,12 @@ static PyMemberDef front_members[] = {
      "The number of requests whose client has no answer yet."},
     {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Front, min_timeout_to_wait_s), 0,
      "The shortest time-out with which a quorum read waits for more than a majority of replies."},
+    {"deletes", T_ULONGLONG, offsetof(Front, deletes), READONLY,
+     "The number of deletes among the keys that `stats` counts as puts."},
+    {"recent_ms", T_LONGLONG, offsetof(Front, recent_ms), 0,
+     "The age below which the read repair of a version is delayed."},
+    {"allows_absolute_ttl", T_BOOL, offsetof(Front, allows_absolute_ttl), 0,
+     "Whether all members understand a put with an absolute expiry time."},
     {"exact_quorum", T_UINT, offsetof(Front, exact_quorum), 0,
      "The quorum for gets of exact keys, or 0 if they need the slow path."},
     {NULL, 0, 0, 0, NULL},

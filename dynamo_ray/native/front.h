@@ -6,17 +6,18 @@
 #include "clients.h"
 #include "frames.h"
 #include "lease.h"
-#include "state.h"
+#include "merges.h"
 #include "timing.h"
 
 enum { MAX_COPIES = 8, MAX_SAMPLES = 64, MAX_MINT_KEYS = 64, KEY_COST = 1024, SEAL_SIZE = 18 };
-static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {1};
 
-/* The route of a key: its healthy owners, in order. Keys with the same owners share a route. */
+/* The route of a key: its healthy owners in order, and then the stand-ins for the other owners.
+ * Keys with the same owners share a route. */
 typedef struct {
     uint8_t epoch[EPOCH_SIZE];
-    uint32_t copies, owners[MAX_COPIES]; /* indexes into Front.peers; the first owner mints */
-    enum { GETS, SLOPPY, ALL } accepts;  /* accepts only gets, sloppy puts too, or all requests */
+    uint32_t owners, copies;    /* the number of healthy owners; the same with the stand-ins */
+    uint32_t nodes[MAX_COPIES]; /* indexes into Front.peers; the first one mints */
+    uint8_t hint_for[MAX_COPIES][NODE_ID_SIZE]; /* for a stand-in, the owner that it replaces */
 } Route;
 
 /* The connection to one node. Messages are buffered, and sent together by `end`. */
@@ -37,6 +38,18 @@ typedef struct {
 
 typedef struct Pending Pending;
 
+/* The merge of all replies so far for one key of a get. */
+typedef struct {
+    Slice state;
+    bool has_stale_copy; /* some reply differs from `state` */
+} MergedKey;
+
+/* Memory that is freed with its request. */
+typedef struct Allocation {
+    struct Allocation *next;
+    uint64_t content[];
+} Allocation;
+
 /* The keys of a request that share a route. */
 struct Group {
     Pending *req;
@@ -44,15 +57,16 @@ struct Group {
     const uint32_t *rows;
     size_t count;
     PyObject *reply; /* the first reply's payload; the rows' states point into it */
-    size_t body_at;  /* offset in `reply` from which all Fetched replies must be identical */
-    uint32_t sent, replies;
+    size_t body_at;  /* the offset in `reply` of a Fetched's states */
+    MergedKey *merged; /* one for each key, or NULL while all replies to a get are equal */
+    uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
     double replied_at; /* the time of the last reply */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
-        PyObject *reply;    /* the payload of a FetchedExact, which may differ between owners */
-    } messages[MAX_COPIES]; /* by the owner's index in the route */
+        PyObject *reply;    /* the payload of a read's reply that may differ from the first one */
+    } messages[MAX_COPIES]; /* by the node's index in the route */
 };
 
 struct Pending {
@@ -64,10 +78,13 @@ struct Pending {
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
     uint64_t kind; /* of the client's message */
-    bool is_answered, handed_over;
+    bool is_strict, is_answered, handed_over;
+    bool has_stale_copies; /* the owners' replies to a get differ */
+    Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
+    Allocation *allocations;
     uint32_t quorum;
     size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
-    size_t count, group_count;
+    size_t count, group_count, deletes;
     Row *rows; /* each row's `value` is replaced by the state that an owner returns */
     uint32_t *order;
     Group groups[];
@@ -85,6 +102,10 @@ static inline int kind_index(const Pending *req) {
 }
 
 static inline bool is_put(const Pending *req) { return req->kind == CLIENT_PUT; }
+
+static inline Row *row_at(const Group *group, size_t index) {
+    return &group->req->rows[group->rows[index]];
+}
 
 /* Metrics for one request kind. `starts` holds the start times of answered requests until `end`
  * records their latencies in `latency`. */
@@ -123,14 +144,19 @@ typedef struct {
     uint32_t default_r, default_w; /* default quorum sizes */
     uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
+    long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
+    char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     double linger_s, now;
     uint64_t wall_ms;
     List open, handover;
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
+    unsigned long long deletes; /* those of the keys counted as puts that were deletes */
+    Buffer delayed, missed_ms; /* for `stale_reads`: keys that need repair; ages of missed writes */
     PyObject *answers;
     PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
     ClientRequest parsed;
+    Merge merge;
     Buffer body, seals, replies;
     FrontLease lease;
 } Front;
@@ -180,6 +206,22 @@ PyObject *front_submit(Front *front, PyObject *args);
 PyObject *front_submit_frames(Front *front, PyObject *const *args, Py_ssize_t count);
 PyObject *front_submit_payload(Front *front, PyObject *const *args, Py_ssize_t count);
 
+/* ---- front_contexts.c */
+
+/* Rule minimal-contexts: return whether every context of a put is absent, CONCURRENT, or signed
+ * for its key with the current secret. Only the slow path knows older secrets, and refuses a key. */
+bool has_valid_contexts(const Front *front, const ClientRequest *request);
+
+/* Return the clock in a valid token. An absent token has an absent clock. */
+Slice clock_in(Slice token);
+
+/* Compute the seal of each row's key and state into `front->seals`. Returns false on error. */
+bool seal_rows(Front *front, const Pending *req);
+
+/* Return the size of the token for a state's clock, and write that token. */
+size_t token_size(Slice state);
+void write_token(uint8_t *token, const uint8_t *seal, Slice state);
+
 /* ---- front_messages.c */
 
 /* Buffer the merges of a minted group. Returns false if out of memory. */
@@ -196,11 +238,34 @@ bool send_all(Front *front, Pending *req);
 /* Process a node's reply. Returns 1 if done, 0 if the slow path is needed, and -1 on error. */
 int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size);
 
+/* Keep a group's first reply, into which its rows' states point. Returns false on error. */
+bool save_reply(Group *group, Slice payload);
+
 /* Methods of the Python type. */
 PyObject *front_take(Front *front, PyObject *const *args, Py_ssize_t count);
 PyObject *front_take_frames(Front *front, PyObject *const *args, Py_ssize_t count);
 
+/* ---- front_gets.c: the functions that return an int return the same as `handle_reply` */
+
+/* Process an owner's Fetched. The reader is positioned after the message's kind. */
+int on_fetched(Front *front, Group *group, uint32_t owner, Reader *reader, Slice payload);
+
+/* Replace the rows' states by those that the client may see. */
+int hide_expired(const Front *front, Pending *req);
+
+/* Return whether a group that has all its replies must repair a copy without delay. */
+bool needs_repair_now(const Front *front, const Group *group);
+
+/* Keep the stale copies of a finished get for `stale_reads`. Returns false on error. */
+bool delay_repairs(Front *front, const Pending *req);
+
+/* The method of the Python type. */
+PyObject *front_stale_reads(Front *front, PyObject *unused);
+
 /* ---- front_pending.c */
+
+/* Allocate memory that lives as long as a request. Returns NULL on error. */
+void *allocate_for(Pending *req, size_t size);
 
 /* Remove a request from a list. */
 void list_remove(List *list, Pending *req);

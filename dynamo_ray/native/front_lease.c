@@ -10,7 +10,7 @@ static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {
     if (link->index >= 0)
         return (size_t)link->index < front->peer_count &&
                find_call(&front->peers[link->index].calls, call) != NULL;
-    if (kind != CLIENT_PUT && kind != CLIENT_EXACT) return kind == CLIENT_GET;
+    if (kind != CLIENT_EXACT) return kind == CLIENT_GET || kind == CLIENT_PUT;
     if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size);
 }
@@ -33,6 +33,7 @@ static int acquire(Link *link) {
 static bool read_allowance(Link *link) {
     long long weight, requests, reply_bytes;
     if (link->allowance.is_known) return true;
+    assert(!link->lease->has_guests);
     PyObject *result = PyObject_CallMethod(link->handler, "allowance", NULL);
     bool ok = result != NULL && PyArg_Parse(result, "(LLL)", &weight, &requests, &reply_bytes);
     Py_XDECREF(result);
@@ -54,7 +55,6 @@ static int start_request(Front *front, Link *link, Slice payload) {
     if (req == NULL) return PyErr_Occurred() ? -1 : 0;
     req->call = request->call;
     req->deadline = expires < latest ? expires : latest;
-    req->wall_ms = front->wall_ms;
     if (!copy_payload(req, payload)) {
         PyMem_Free(req);
         return -1;
@@ -68,6 +68,7 @@ static int start_request(Front *front, Link *link, Slice payload) {
 
 bool report_request(Pending *req) {
     if (req->handle != NULL) return true;
+    assert(!req->client->lease->has_guests);
     req->handle = PyObject_CallMethod(
         req->client->handler, "report", "KiKddKO", (unsigned long long)req->call,
         (int)req->kind, (unsigned long long)req->weight, req->deadline,
@@ -171,6 +172,15 @@ static bool report_unanswered(List *list) {
     return true;
 }
 
+#ifndef NDEBUG
+/* Return whether the state machine knows of every request whose client still waits. */
+static bool are_reported(const List *list) {
+    for (const Pending *req = list->first; req != NULL; req = req->next)
+        if (!req->is_answered && req->handle == NULL) return false;
+    return true;
+}
+#endif
+
 static PyObject *totals_tuple(const Totals *totals) {
     return Py_BuildValue("KKdd", (unsigned long long)totals->requests,
                          (unsigned long long)totals->keys, totals->quickest_s, totals->total_s);
@@ -184,10 +194,12 @@ static bool release(PyObject *path) {
     front->lease = (FrontLease){0};
     clear_buffer(&front->replies);
     if (lease.requests == 0 ||
-        (report_unanswered(&front->open) && report_unanswered(&front->handover)))
+        (report_unanswered(&front->open) && report_unanswered(&front->handover))) {
+        assert(are_reported(&front->open) && are_reported(&front->handover));
         result = PyObject_CallMethod(lease.handler, "take_back", "NNN",
                                      totals_tuple(&lease.totals[0]), totals_tuple(&lease.totals[1]),
                                      totals_tuple(&lease.totals[2]));
+    }
     Py_DECREF(lease.handler);
     Py_XDECREF(result);
     return result != NULL;

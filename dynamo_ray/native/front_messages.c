@@ -46,47 +46,48 @@ static void put_values(Buffer *out, const Group *group) {
 }
 
 static bool send_mint(Front *front, Group *group) {
-    Peer *peer = &front->peers[group->route->owners[0]];
+    Peer *peer = &front->peers[group->route->nodes[0]];
     double left_s = group->req->deadline - front->now;
     /* Leave enough time to try another owner if this one is slow. */
-    bool has_next_owner = group->route->copies > 1 && group->count <= MAX_MINT_KEYS;
+    bool has_next_owner = group->route->owners > 1 && group->count <= MAX_MINT_KEYS;
     if (has_next_owner && peer->start_s < left_s) left_s = peer->start_s;
     size_t start = begin_message(peer, group, 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);
     put_values(out, group);
     put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++) put_bytes(out, NULL, 0); /* no context */
+    for (size_t i = 0; i < group->count; i++) {
+        Slice clock = clock_in(row_at(group, i)->context);
+        put_bytes(out, clock.ptr, clock.size);
+    }
     put_array(out, group->count);
     for (size_t i = 0; i < group->count; i++)
-        put_bytes(out, group->req->rows[group->rows[i]].put_id.ptr, PUT_ID_SIZE);
+        put_bytes(out, row_at(group, i)->put_id.ptr, PUT_ID_SIZE);
     put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++) put_uint(out, 0); /* no TTL */
-    put_bytes(out, EMPTY_CLOCK, 0);                             /* no hint */
+    for (size_t i = 0; i < group->count; i++) put_uint(out, row_at(group, i)->ttl_ms);
+    put_bytes_head(out, 0); /* no hint */
     return end_message(peer, group, 0, start);
 }
 
 bool send_merges(Front *front, Group *group) {
-    Buffer *body = &front->body;
-    clear_buffer(body);
-    put_keys(body, group);
-    put_values(body, group);
-    put_bytes(body, EMPTY_CLOCK, 0); /* no hint */
-    put_bool(body, false);           /* the reply need not wait for an fsync */
-    double left_s = group->req->deadline - front->now;
-    for (uint32_t i = 1; i < group->route->copies; i++) {
-        Peer *peer = &front->peers[group->route->owners[i]];
-        size_t start =
-            begin_message(peer, group, 9, MERGE, (left_s > 0 ? left_s : 0) + front->linger_s);
-        uint8_t *pos = body->failed ? NULL : reserve(&peer->out, body->size);
-        if (pos == NULL) {
-            peer->out.size = start;
-            peer->out.failed = false;
-            return false;
+    const Route *route = group->route;
+    double timeout_s = Py_MAX(0, group->req->deadline - front->now) + front->linger_s;
+    Slice columns = {NULL, 0}; /* encoded for the first node, and copied for the others */
+    for (uint32_t i = 1; i < route->copies; i++) {
+        Peer *peer = &front->peers[route->nodes[i]];
+        Buffer *out = &peer->out;
+        size_t start = begin_message(peer, group, 9, MERGE, timeout_s), columns_at = out->size;
+        if (columns.ptr == NULL) {
+            put_keys(out, group);
+            put_values(out, group);
+        } else {
+            append_bytes(out, columns);
         }
-        memcpy(pos, body->ptr, body->size);
-        peer->out.size += body->size;
+        size_t size = out->size - columns_at;
+        put_bytes(out, route->hint_for[i], i < route->owners ? 0 : NODE_ID_SIZE);
+        put_bool(out, false); /* the reply need not wait for an fsync */
         if (!end_message(peer, group, i, start)) return false;
+        columns = (Slice){out->ptr + columns_at, size};
     }
     return true;
 }
@@ -97,8 +98,8 @@ int fetch_kind(const Pending *req) {
 
 static bool send_fetches(Front *front, Group *group) {
     double left_s = group->req->deadline - front->now;
-    for (uint32_t i = 0; i < group->route->copies; i++) {
-        Peer *peer = &front->peers[group->route->owners[i]];
+    for (uint32_t i = 0; i < group->route->owners; i++) {
+        Peer *peer = &front->peers[group->route->nodes[i]];
         size_t start = begin_message(peer, group, 6, fetch_kind(group->req), left_s);
         put_keys(&peer->out, group);
         if (!end_message(peer, group, i, start)) return false;

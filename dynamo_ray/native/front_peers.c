@@ -23,6 +23,7 @@ bool open_peer(Front *front, Peer *peer) {
         peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
         return peer->is_open;
     }
+    assert(!is_for_guests(front));
     PyObject *result = PyObject_CallMethodNoArgs(peer->connection, open_calls);
     if (result == NULL) return false;
     if (result != Py_None) {
@@ -39,6 +40,7 @@ bool open_peer(Front *front, Peer *peer) {
 }
 
 bool flush_peers(Front *front) {
+    assert(front->lease.lease == NULL); /* Python must not use a connection during a lease */
     bool ok = true;
     for (size_t i = 0; i < front->peer_count; i++) {
         Peer *peer = &front->peers[i];
@@ -105,33 +107,38 @@ void free_routes(Front *front) {
 }
 
 static bool read_route(Front *front, Route *route, PyObject *spec) {
-    const char *epoch;
-    Py_ssize_t epoch_size;
-    PyObject *owners;
-    int accepts;
-    if (!PyArg_ParseTuple(spec, "y#O!i", &epoch, &epoch_size, &PyTuple_Type, &owners, &accepts))
+    const char *epoch, *replaced;
+    Py_ssize_t epoch_size, replaced_size;
+    PyObject *nodes;
+    if (!PyArg_ParseTuple(spec, "y#O!y#", &epoch, &epoch_size, &PyTuple_Type, &nodes, &replaced,
+                          &replaced_size))
         return false;
-    size_t copies = (size_t)PyTuple_GET_SIZE(owners);
+    size_t copies = (size_t)PyTuple_GET_SIZE(nodes);
+    size_t stand_ins = (size_t)replaced_size / NODE_ID_SIZE;
     memset(route, 0, sizeof *route);
-    if (epoch_size != EPOCH_SIZE || copies > MAX_COPIES) return true; /* slow path only */
+    if (epoch_size != EPOCH_SIZE || copies > MAX_COPIES || stand_ins >= copies)
+        return true; /* slow path only */
     memcpy(route->epoch, epoch, EPOCH_SIZE);
     for (size_t i = 0; i < copies; i++) {
-        size_t peer = PyLong_AsSize_t(PyTuple_GET_ITEM(owners, (Py_ssize_t)i));
+        size_t peer = PyLong_AsSize_t(PyTuple_GET_ITEM(nodes, (Py_ssize_t)i));
         if (PyErr_Occurred()) return false;
         if (peer >= front->peer_count) {
             PyErr_SetString(PyExc_IndexError,
                 "a route has an unknown connection index; call connect() first");
             return false;
         }
-        route->owners[i] = (uint32_t)peer;
+        route->nodes[i] = (uint32_t)peer;
     }
     route->copies = (uint32_t)copies;
-    route->accepts = accepts <= GETS ? GETS : accepts == SLOPPY ? SLOPPY : ALL;
+    route->owners = (uint32_t)(copies - stand_ins);
+    for (size_t i = 0; i < stand_ins; i++)
+        memcpy(route->hint_for[route->owners + i], replaced + i * NODE_ID_SIZE, NODE_ID_SIZE);
     return true;
 }
 
 /* set_routes(route index per partition, routes): each route is (epoch, connection indexes of the
- * healthy owners, kinds of requests accepted). No request may be in flight. */
+ * healthy owners and then of the stand-ins, concatenated ids of the owners that these replace). No
+ * request may be in flight. */
 PyObject *front_set_routes(Front *front, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))

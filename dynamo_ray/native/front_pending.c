@@ -13,6 +13,14 @@ void list_remove(List *list, Pending *req) {
     *(req->next != NULL ? &req->next->prev : &list->last) = req->prev;
 }
 
+void *allocate_for(Pending *req, size_t size) {
+    Allocation *allocation = PyMem_Malloc(sizeof *allocation + size);
+    if (allocation == NULL) return PyErr_NoMemory();
+    allocation->next = req->allocations;
+    req->allocations = allocation;
+    return allocation->content;
+}
+
 void free_pending(Front *front, Pending *req) {
     front->in_flight--;
     if (!req->is_answered) front->unanswered--;
@@ -20,11 +28,16 @@ void free_pending(Front *front, Pending *req) {
         Group *group = &req->groups[g];
         for (uint32_t i = 0; i < group->sent; i++) {
             if (group->messages[i].replied_at == 0)
-                remove_call(&front->peers[group->route->owners[i]].calls, group->messages[i].call);
+                remove_call(&front->peers[group->route->nodes[i]].calls, group->messages[i].call);
             Py_XDECREF(group->messages[i].reply);
         }
         Py_XDECREF(group->reply);
     }
+    for (Allocation *one = req->allocations, *next; one != NULL; one = next) {
+        next = one->next;
+        PyMem_Free(one);
+    }
+    PyMem_Free(req->missed_ms.ptr);
     Py_XDECREF(req->handle);
     Py_XDECREF(req->client);
     Py_DECREF(req->source);
@@ -54,7 +67,7 @@ PyObject *messages_of(const Pending *req) {
             bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
             PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
             PyObject *message = Py_BuildValue(
-                "Iiy#KdO", group->route->owners[i], kind, key->ptr, (Py_ssize_t)key->size,
+                "Iiy#KdO", group->route->nodes[i], kind, key->ptr, (Py_ssize_t)key->size,
                 (unsigned long long)group->messages[i].call, group->messages[i].replied_at,
                 has_reply ? reply : Py_None);
             if (message == NULL || PyList_Append(messages, message)) Py_CLEAR(messages);
@@ -73,8 +86,8 @@ PyObject *front_hand_over(Front *front, PyObject *Py_UNUSED(unused)) {
 static bool is_mint_late(const Front *front, const Pending *req, double now) {
     for (size_t g = 0; is_put(req) && g < req->group_count; g++) {
         const Group *group = &req->groups[g];
-        if (group->replies || group->route->copies < 2 || group->count > MAX_MINT_KEYS) continue;
-        if (req->start_time + front->peers[group->route->owners[0]].late_s <= now) return true;
+        if (group->replies || group->route->owners < 2 || group->count > MAX_MINT_KEYS) continue;
+        if (req->start_time + front->peers[group->route->nodes[0]].late_s <= now) return true;
     }
     return false;
 }
@@ -96,7 +109,8 @@ PyObject *front_hand_over_late(Front *front, PyObject *args) {
         bool is_late = req->deadline <= now + tick_s || is_mint_late(front, req, now + tick_s) ||
                        is_disputed(req);
         if (req->is_answered) is_late = req->answered_at + tick_s <= now;
-        if (is_late) hand_over(front, req);
+        /* The slow path notes the stale copies of each group as soon as that is complete. */
+        if (is_late || req->has_stale_copies) hand_over(front, req);
     }
     Py_RETURN_NONE;
 }

@@ -2,52 +2,31 @@
  * on error. */
 #include "front.h"
 
-/* Copy a reply's payload, and redirect the rows' state pointers into the copy. */
-static bool save_reply(Group *group, const uint8_t *payload, size_t size) {
-    group->reply = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
+bool save_reply(Group *group, Slice payload) {
+    group->reply = to_bytes(payload);
     if (group->reply == NULL) return false;
-    const uint8_t *copy = (const uint8_t *)PyBytes_AS_STRING(group->reply);
+    const uint8_t *copy = slice_of(group->reply).ptr;
     for (size_t i = 0; i < group->count; i++) {
-        Slice *state = &group->req->rows[group->rows[i]].value;
-        if (state->ptr != NULL) state->ptr = copy + (state->ptr - payload);
+        Slice *state = &row_at(group, i)->value;
+        if (state->ptr != NULL) state->ptr = copy + (state->ptr - payload.ptr);
     }
     return true;
 }
 
-static int on_minted(Front *front, Group *group, Reader *reader, const uint8_t *payload) {
+static int on_minted(Front *front, Group *group, Reader *reader, Slice payload) {
     if (read_array(reader) != group->count) return 0;
     for (size_t i = 0; i < group->count; i++) {
         Slice state = read_bytes(reader);
         if (reader->failed || state.ptr == NULL || clock_end(state.ptr, state.size) == 0) return 0;
-        group->req->rows[group->rows[i]].value = state;
+        row_at(group, i)->value = state;
     }
     /* Expect no contexts (each equals its state's clock) and no refused keys. */
     if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
     if (reader->failed || reader->ptr != reader->end) return 0;
     for (uint32_t i = 1; i < group->route->copies; i++)
-        if (!open_peer(front, &front->peers[group->route->owners[i]]))
+        if (!open_peer(front, &front->peers[group->route->nodes[i]]))
             return PyErr_Occurred() ? -1 : 0;
-    return save_reply(group, payload, (size_t)(reader->end - payload)) ? 1 : -1;
-}
-
-static int on_fetched(Group *group, Reader *reader, const uint8_t *payload) {
-    size_t body_at = (size_t)(reader->ptr - payload), size = remaining(reader);
-    if (group->reply != NULL) { /* all replies must be equal */
-        const char *first = PyBytes_AS_STRING(group->reply) + group->body_at;
-        return size == (size_t)PyBytes_GET_SIZE(group->reply) - group->body_at &&
-               memcmp(first, reader->ptr, size) == 0;
-    }
-    if (read_array(reader) != group->count) return 0;
-    for (size_t i = 0; i < group->count; i++) {
-        Slice state = read_bytes(reader);
-        if (reader->failed) return 0;
-        if (state.ptr != NULL && clock_end(state.ptr, state.size) == 0) return 0;
-        group->req->rows[group->rows[i]].value = state;
-    }
-    /* The flag is false if the node may lack some of the partition's data. */
-    if (!read_bool(reader) || reader->failed || reader->ptr != reader->end) return 0;
-    group->body_at = body_at;
-    return save_reply(group, payload, body_at + size) ? 1 : -1;
+    return save_reply(group, payload) ? 1 : -1;
 }
 
 static void record_mint_rtt(Front *front, Peer *peer, const Pending *req) {
@@ -55,19 +34,30 @@ static void record_mint_rtt(Front *front, Peer *peer, const Pending *req) {
     peer->mints++;
 }
 
+/* Finish a group that has all its replies. Returns false if the slow path must continue. */
+static bool complete(Front *front, Group *group) {
+    Pending *req = group->req;
+    if (needs_repair_now(front, group)) return false;
+    if (--req->incomplete) return true;
+    if (req->has_stale_copies && !delay_repairs(front, req)) return false;
+    assert(req->is_answered);
+    list_remove(&front->open, req);
+    free_pending(front, req);
+    return true;
+}
+
 /* Process a node's reply to `call`. The reader is positioned just after the call id. */
 static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *reader,
-                    const uint8_t *payload) {
+                    Slice payload) {
     Group *group = call.group;
     Pending *req = group->req;
     uint64_t kind = read_uint(reader);
     bool had_quorum = group->has_quorum;
     int rc = 0;
     if (req->kind == CLIENT_GET)
-        rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
-    else if (req->kind == CLIENT_EXACT)
-        rc = on_fetched_exact(front, group, call.owner,
-                              (Slice){payload, (size_t)(reader->end - payload)});
+        rc = fields == 4 && kind == FETCHED ? on_fetched(front, group, call.owner, reader, payload)
+                                            : 0;
+    else if (req->kind == CLIENT_EXACT) rc = on_fetched_exact(front, group, call.owner, payload);
     else if (call.owner == 0)
         rc = fields == 5 && kind == MINTED ? on_minted(front, group, reader, payload) : 0;
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
@@ -77,19 +67,19 @@ static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *
     group->replied_at = front->now > group->replied_at ? front->now : group->replied_at + 1e-7;
     group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
-    if (req->kind != CLIENT_EXACT) group->has_quorum = group->replies >= req->quorum;
+    /* Rule distinct-copies: each stand-in of a route replaces a different owner. */
+    group->counted += call.owner < group->route->owners || !req->is_strict;
+    if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     bool ok = true;
     if (is_put(req) && call.owner == 0) {
         record_mint_rtt(front, peer, req);
         ok = send_merges(front, group);
     }
     if (ok && group->has_quorum && !had_quorum) ok = answer(front, req);
+    if (ok && group->replies == group->sent) ok = complete(front, group);
     if (!ok) { /* the slow path continues the request, including this reply */
         PyErr_Clear();
         hand_over(front, req);
-    } else if (group->replies == group->route->copies && --req->incomplete == 0) {
-        list_remove(&front->open, req);
-        free_pending(front, req);
     }
     return 1;
 }
@@ -102,7 +92,7 @@ int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size) 
     int rc = 0;
     if (call != NULL && !call->group->req->handed_over) {
         Pending *req = call->group->req;
-        rc = on_reply(front, peer, *call, fields, &reader, payload);
+        rc = on_reply(front, peer, *call, fields, &reader, (Slice){payload, size});
         if (rc != 1) hand_over(front, req);
     }
     return rc;

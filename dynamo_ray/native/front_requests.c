@@ -34,14 +34,14 @@ static void find_partitions(const Front *front, Row *rows, size_t count) {
     }
 }
 
-/* Count the keys per route. Returns the number of routes used, or 0 if one is unhealthy. */
+/* Count the keys per route. Returns the number of routes used, or 0 if one has no owner. */
 static size_t route_rows(Front *front) {
     size_t groups = 0;
     for (size_t r = 0; r < front->route_count; r++) front->route_keys[r] = 0;
     find_partitions(front, front->parsed.rows, front->parsed.count);
     for (size_t i = 0; i < front->parsed.count; i++) {
         uint32_t route = front->route_of[front->parsed.rows[i].partition];
-        if (front->routes[route].copies == 0) return 0;
+        if (front->routes[route].owners == 0) return 0;
         if (front->route_keys[route]++ == 0) front->used_routes[groups++] = route;
     }
     return groups;
@@ -81,26 +81,36 @@ uint64_t weight_of(const ClientRequest *request) {
     return weight;
 }
 
+/* Return whether the slow path must check the puts, because it may have to refuse some. */
+static bool may_be_refused(const Front *front, const ClientRequest *request) {
+    for (size_t i = 0; !front->allows_absolute_ttl && i < request->count; i++)
+        if (request->rows[i].ttl_ms > TTL_MAX_MS) return true;
+    return !has_valid_contexts(front, request);
+}
+
 Pending *prepare(Front *front) {
     const ClientRequest *request = &front->parsed;
     bool writes = request->kind == CLIENT_PUT;
+    if (writes && may_be_refused(front, request)) return NULL;
     uint32_t fallback = writes ? front->default_w : front->default_r;
     uint32_t quorum = request->quorum ? request->quorum : fallback;
     if (request->kind == CLIENT_EXACT) quorum = front->exact_quorum;
     size_t groups = front->partitions && quorum ? route_rows(front) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &front->routes[front->used_routes[g]];
-        bool is_fast = quorum <= route->copies;
-        if (writes) is_fast = is_fast && route->accepts >= (request->is_strict ? ALL : SLOPPY);
-        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->copies); i++)
-            is_fast = open_peer(front, &front->peers[route->owners[i]]);
+        bool is_fast = quorum <= (writes && !request->is_strict ? route->copies : route->owners);
+        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->owners); i++)
+            is_fast = open_peer(front, &front->peers[route->nodes[i]]);
         if (!is_fast) return NULL;
     }
     Pending *req = groups ? new_pending(front, groups) : NULL;
     if (req == NULL) return NULL;
     req->kind = request->kind;
     req->quorum = quorum;
+    req->is_strict = request->is_strict;
     req->start_time = front->now;
+    req->wall_ms = front->wall_ms;
+    for (size_t i = 0; writes && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
     req->weight = weight_of(request);
     return req;
 }
@@ -117,6 +127,7 @@ bool copy_payload(Pending *req, Slice payload) {
         move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
         if (!is_put(req)) continue;
         move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
+        move_slice(&req->rows[i].context, payload.ptr, req->payload.ptr);
         move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
     }
     return true;

@@ -3,7 +3,7 @@
 
 #include <structmember.h>
 
-#include "overwrites.h"
+#include "versions.h"
 
 typedef struct {
     PyObject_HEAD
@@ -76,15 +76,11 @@ static PyObject *found_from_columns(PyObject *type, PyObject *args) {
 
 static PyObject *found_value(FoundBase *self, void *Py_UNUSED(unused)) {
     if (self->state == NULL || self->state == Py_None) Py_RETURN_NONE;
-    if (PyBytes_CheckExact(self->state)) {
-        const uint8_t *state = (const uint8_t *)PyBytes_AS_STRING(self->state);
-        size_t size = (size_t)PyBytes_GET_SIZE(self->state);
-        SingleVersion single;
-        if (read_single_version(&single, state, size)) {
-            const uint8_t *payload = single.version + VERSION_SIZE;
-            if (single.version[KIND_IN_VERSION] != VALUE) Py_RETURN_NONE;
-            return PyBytes_FromStringAndSize((const char *)payload, state + size - payload);
-        }
+    State state;
+    if (PyBytes_CheckExact(self->state) && parse_state(&state, slice_of(self->state)) &&
+        state.version_count == 1) {
+        Version only = first_version(&state);
+        return only.fields[KIND_IN_VERSION] == VALUE ? to_bytes(only.payload) : Py_NewRef(Py_None);
     }
     return PyObject_CallMethodNoArgs((PyObject *)self, resolve_name);
 }

@@ -42,6 +42,7 @@ static bool read_clocks(Lease *lease) {
 
 int borrow_link(Link *link) {
     if (link->loan.is_active) return 1;
+    assert(!link->lease->has_guests); /* a guest calls no Python */
     PyObject *terms = PyObject_CallMethod(link->connection, "lend", NULL);
     if (terms == NULL) return -1;
     int rc = terms == Py_None ? 0 : begin_loan(&link->loan, terms) ? 1 : -1;
@@ -56,12 +57,14 @@ int acquire_path(Link *link) {
     Lease *lease = link->lease;
     for (Py_ssize_t i = 0; i < lease->held_count; i++)
         if (lease->held[i].path == link->path) return 1;
+    assert(!lease->has_guests);
     int rc = lease->held_count < MAX_HELD_PATHS ? link->ops->acquire(link) : 0;
     if (rc == 1) lease->held[lease->held_count++] = (HeldPath){Py_NewRef(link->path), link->ops};
     return rc;
 }
 
 bool link_send(Link *link, Slice bytes) {
+    assert(link->loan.is_active);
     if (link->is_local) return append_bytes(&link->input, bytes) || PyErr_NoMemory() != NULL;
     if (link->lease->has_guests) mute_link(link, true);
     bool ok = send_on_loan(&link->loan, bytes);
@@ -82,6 +85,7 @@ static void keep_error(FirstError *first) {
 
 static bool pass_to_python(Link *link, Slice input) {
     if (input.size == 0 || link->is_closed) return true;
+    assert(link->lease->held_count == 0 && !link->loan.is_active); /* all has been returned */
     PyObject *result = PyObject_CallMethod(link->connection, "data_received", "y#", input.ptr,
                                            (Py_ssize_t)input.size);
     Py_XDECREF(result);
@@ -144,6 +148,7 @@ static bool is_wanted(Link *link, Slice chunk) {
 }
 
 Py_ssize_t serve_input(Link *link, Slice chunk) {
+    assert(PyGILState_Check()); /* the only lock */
     if (!read_clocks(link->lease)) return -1;
     link->loan.chunks++;
     link->loan.arrived_at = link->lease->now;

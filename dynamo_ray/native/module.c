@@ -13,7 +13,7 @@ static PyMethodDef functions[] = {
      "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
      "Return (encoded bytes, index of the next key, bytes of states hashed)."},
     {"record_frame", record_frame, METH_VARARGS,
-     "Encode records without hints as a log frame, or return None if Python must do it."},
+     "Encode records as a log frame, or return None if Python must do it."},
     {"fill", fill, METH_VARARGS,
      "Load a partition's snapshot columns into a table. Return False if Python must do it."},
     {"replay", replay, METH_VARARGS,

@@ -18,7 +18,7 @@ static bool can_serve(Node *node, const Request *request) {
     if (request->call % 2 == 0) return false; /* a one-way message, or a reply: wire/calls.py */
     if (expires_ms && expires_ms < node->now_ms) return false;
     if (request->kind == MINT) {
-        if (!expires_ms || expires_ms > node->now_ms + node->max_mint_ms) return false;
+        if (!expires_ms || expires_ms > node->now_ms + node->limits.max_mint_ms) return false;
         if (!node->may_mint) return false;
     }
     size_t partitions = (size_t)PyList_GET_SIZE(node->maps);
@@ -33,20 +33,41 @@ static bool can_serve(Node *node, const Request *request) {
     return true;
 }
 
+#ifndef NDEBUG
+/* Return a sum over all that a request can change, which nearly every change alters. */
+static size_t footprint(Node *node) {
+    size_t sum = node->young->content + (size_t)PyDict_GET_SIZE(node->hints) +
+                 (size_t)node->hint_room + change_count(node);
+    for (uint32_t partition = 0; partition < PyList_GET_SIZE(node->maps); partition++)
+        if (Py_IS_TYPE((PyObject *)table_at(node, partition), &TableType))
+            sum += table_at(node, partition)->content;
+    return sum;
+}
+#endif
+
 int handle_request(Node *node, const uint8_t *payload, size_t size) {
     Request *request = &node->request;
     size_t reads = node->reads.size, writes = node->writes.size;
+    size_t changes = change_count(node);
+    uint64_t life = *last_life(node);
     int rc = 0;
+    assert(PyGILState_Check() && node->in_batch);
+#ifndef NDEBUG
+    size_t before = footprint(node);
+#endif
     /* Once the buffered replies exceed `batch_bytes`, the slow path applies flow control. */
-    if (reads + writes <= node->batch_bytes &&
+    if (reads + writes <= node->limits.batch_bytes &&
         read_request(request, payload, size) && can_serve(node, request))
         rc = request->kind == MINT    ? mint(node, request)
              : request->kind == MERGE ? merge(node, request)
              : request->kind == FETCH ? fetch(node, request) : fetch_exact(node, request);
-    if (rc != 1) { /* remove a partial answer */
+    if (rc != 1) { /* roll back, so that only answered requests are logged */
+        undo(node, changes);
+        *last_life(node) = life;
         node->reads.size = reads;
         node->writes.size = writes;
     }
+    assert(rc == 1 || footprint(node) == before); /* the slow path gets the request unchanged */
     return rc;
 }
 
@@ -81,6 +102,7 @@ static PyObject *node_take_frames(Node *node, PyObject *chunk) {
 
 void clear_results(Node *node) {
     Py_CLEAR(node->changes);
+    node->is_logged = false;
     Py_CLEAR(node->read_keys);
     Py_CLEAR(node->write_calls);
     clear_buffer(&node->reads);
@@ -90,7 +112,7 @@ void clear_results(Node *node) {
 static void clear_batch(Node *node) {
     node->in_batch = false;
     clear_results(node);
-    Py_CLEAR(node->deleted);
+    Py_CLEAR(node->ended);
     Py_CLEAR(node->young);
     Py_CLEAR(node->old);
     Py_CLEAR(node->owned);
@@ -106,14 +128,15 @@ void undo_batch(Node *node) {
 }
 
 static PyObject *node_begin(Node *node, PyObject *args) {
-    PyObject *lives, *deleted, *young, *old, *owned, *doubted, *epochs, *hints;
+    PyObject *lives, *ended, *young, *old, *owned, *doubted, *epochs, *hints;
     const char *prefix;
     Py_ssize_t prefix_size;
-    unsigned long long now_ms, wall_ms, max_mint_ms, batch_bytes;
-    if (!PyArg_ParseTuple(args, "y#OO!O!O!OOO!O!KKKK", &prefix, &prefix_size, &lives, &PySet_Type,
-                          &deleted, &TableType, &young, &TableType, &old, &owned, &doubted,
-                          &PyTuple_Type, &epochs, &PyDict_Type, &hints, &now_ms, &wall_ms,
-                          &max_mint_ms, &batch_bytes))
+    long long hint_room;
+    unsigned long long delta_threshold, now_ms, wall_ms;
+    if (!PyArg_ParseTuple(args, "y#OO!O!O!OOO!O!LKKK", &prefix, &prefix_size, &lives, &PySet_Type,
+                          &ended, &TableType, &young, &TableType, &old, &owned, &doubted,
+                          &PyTuple_Type, &epochs, &PyDict_Type, &hints, &hint_room,
+                          &delta_threshold, &now_ms, &wall_ms))
         return NULL;
     bool valid = (prefix_size == 0 || prefix_size == PREFIX_SIZE) && PyAnySet_Check(owned) &&
                 PyAnySet_Check(doubted) &&
@@ -131,7 +154,7 @@ static PyObject *node_begin(Node *node, PyObject *args) {
         PyErr_SetString(PyExc_ValueError, "the life counter must be a buffer of 64 bits");
         return NULL;
     }
-    node->deleted = Py_NewRef(deleted);
+    node->ended = Py_NewRef(ended);
     node->young = (Table *)Py_NewRef(young);
     node->old = (Table *)Py_NewRef(old);
     node->owned = Py_NewRef(owned);
@@ -141,8 +164,8 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     node->hints = Py_NewRef(hints);
     node->now_ms = now_ms;
     node->wall_ms = wall_ms;
-    node->max_mint_ms = max_mint_ms;
-    node->batch_bytes = batch_bytes;
+    node->hint_room = hint_room;
+    node->limits.delta_threshold = delta_threshold;
     node->may_mint = prefix_size > 0;
     memcpy(node->prefix, prefix, (size_t)prefix_size);
     node->in_batch = true;
@@ -203,9 +226,13 @@ static PyObject *node_latencies(Node *node, PyObject *Py_UNUSED(unused)) {
                          hist_to_tuple(&node->latency[2]));
 }
 
+/* Node(maps, FastResults, max_mint_ms, batch_bytes, siblings, sibling_bytes) */
 static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     PyObject *maps, *results;
-    if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &maps, &results)) return -1;
+    NodeLimits *limits = &node->limits;
+    if (!PyArg_ParseTuple(args, "O!OKKKK", &PyList_Type, &maps, &results, &limits->max_mint_ms,
+                          &limits->batch_bytes, &limits->siblings, &limits->sibling_bytes))
+        return -1;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
         if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
             PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
@@ -226,7 +253,9 @@ static void node_dealloc(Node *node) {
     Py_CLEAR(node->cached_owned);
     Py_CLEAR(node->cached_doubted);
     PyMem_Free(node->complete);
-    PyMem_Free(node->operations);
+    PyMem_Free(node->stored_ids.ptr);
+    PyMem_Free(node->delta.ptr);
+    free_merge(&node->merge);
     PyMem_Free(node->reads.ptr);
     PyMem_Free(node->writes.ptr);
     Py_TYPE(node)->tp_free(node);

@@ -5,6 +5,7 @@
 #include "changes.h"
 #include "frames.h"
 #include "lease.h"
+#include "merges.h"
 #include "requests.h"
 #include "timing.h"
 
@@ -56,23 +57,33 @@ typedef struct {
     PyObject *maps, *voting, *pending, *first_seen;
 } ExactKeys;
 
+/* The limits of core/settings.py, and `Replica.delta_threshold`. */
+typedef struct {
+    unsigned long long max_mint_ms, batch_bytes, siblings, sibling_bytes, delta_threshold;
+} NodeLimits;
+
 typedef struct {
     PyObject_HEAD
     ExactKeys exact;
     PyObject *maps, *results; /* `results` is the class FastResults */
     /* The following fields are valid only between `begin` and `end`. */
-    PyObject *deleted, *owned, *doubted, *epochs, *hints;
+    PyObject *ended, *owned, *doubted, *epochs; /* `ended` is `DotAllocator.ended` */
+    PyObject *hints;   /* `Hints.of_key`; Python updates the rest of `Hints` from the changes */
+    int64_t hint_room; /* at least this many bytes are left for hinted copies */
     Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
     Py_buffer lives;
-    uint64_t now_ms, wall_ms, max_mint_ms, batch_bytes;
+    uint64_t now_ms, wall_ms;
+    NodeLimits limits;
     uint8_t prefix[PREFIX_SIZE]; /* begins the writer ids of this incarnation, if `may_mint` */
     bool in_batch, may_mint;
     Request request;
     PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */
     uint8_t *complete; /* caches `has_all_data` per partition, across batches */
-    StoredId *operations; /* one for each row of a mint */
-    size_t op_cap;
+    Buffer stored_ids; /* a StoredId for each row of a mint */
+    Buffer delta;      /* of the key that is being minted */
+    Merge merge;       /* of the key that is being changed */
     Changes *changes;      /* NULL until the first write request */
+    bool is_logged;        /* a lease has appended `changes` to the log */
     ReadBatch *read_keys;  /* the requests answered in `reads`, or NULL */
     PyObject *write_calls; /* the ids of the calls answered in `writes`, or NULL */
     Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
@@ -90,9 +101,7 @@ static inline Table *table_at(Node *node, uint32_t partition) {
     return (Table *)PyList_GET_ITEM(node->maps, partition);
 }
 
-static inline PyObject *to_bytes(Slice bytes) {
-    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
-}
+static inline uint64_t *last_life(Node *node) { return node->lives.buf; }
 
 static inline Key row_key(const Row *row) { return (Key){row->key, row->hash}; }
 
@@ -120,14 +129,27 @@ void undo_batch(Node *node);
 
 void clear_node_lease(NodeLease *lease);
 
-/* ---- node_writes.c and node_reads.c: the handlers return the same as `handle_request` */
+/* ---- node_changes.c: the functions that return an int return the same as `handle_request` */
+
+/* Apply `node->merge`, the merge of `delta` into a key whose table entry is `entry` or NULL. Unless
+ * `hint_for` is empty, add a hint for that owner. The caller must `undo` a failed change. */
+int apply_merge(Node *node, const Row *row, Block **entry, Slice delta, Slice hint_for);
+
+/* Roll back the changes from row `first` on, newest first. Preserves a pending exception. */
+void undo(Node *node, size_t first);
+
+/* Set `*owners` to a borrowed reference to the node ids in a key's hints, or to NULL. */
+int find_hints(const Node *node, Slice key, PyObject **owners);
+bool has_hint_for(PyObject *owners, Slice owner);
+
+/* ---- node_writes.c and node_reads.c: the handlers return the same as `handle_request`, which
+ * rolls back what a failed one has done */
 
 int mint(Node *node, Request *request);
 int merge(Node *node, Request *request);
 int fetch(Node *node, Request *request);
 int fetch_exact(Node *node, Request *request);
 
-void undo(Node *node, size_t first);
 void prefetch_rows(Node *node, Request *request);
 bool record_read(Node *node, const Request *request, size_t count);
 PyObject *build_read_list(PyObject *owner, int field);

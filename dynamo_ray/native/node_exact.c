@@ -104,7 +104,7 @@ int put_readings(Node *node, Request *request, Buffer *out) {
         Register reg;
         PyObject *table = PyList_GetItem(exact->maps, row->partition);
         bool is_simple = table != NULL && Py_IS_TYPE(table, &TableType) && is_synced(exact, row) &&
-                         out->size - start <= node->batch_bytes &&
+                         out->size - start <= node->limits.batch_bytes &&
                          decode_register(find_block((Table *)table, hash_key(row->key)), &reg) &&
                          find_age(node, row, &reg);
         PyObject *lines = is_simple ? voting_lines(exact, row->partition) : NULL;

@@ -7,10 +7,9 @@
 #include "node.h"
 #include "records.h"
 
-static bool wants(Link *link, Slice payload, uint64_t Py_UNUSED(call), uint64_t kind) {
-    if (kind == FETCH_EXACT) return true;
-    if (kind != MINT || payload.size > PREVIEW_BYTES) return kind >= MINT && kind <= FETCH;
-    return read_request(&((Node *)link->path)->request, payload.ptr, payload.size);
+static bool wants(Link *Py_UNUSED(link), Slice Py_UNUSED(payload), uint64_t Py_UNUSED(call),
+                  uint64_t kind) {
+    return kind == FETCH_EXACT || (kind >= MINT && kind <= FETCH);
 }
 
 /* `lend` calls `begin`, and returns whether reads may be answered at once, or else None. */
@@ -72,7 +71,7 @@ static int log_batch(Node *node) {
     LogLoan *log = &lease->log;
     int rc = borrow_log(lease);
     if (rc != 1) return rc;
-    if (lease->logged == NULL && (lease->logged = new_changes(node->hints)) == NULL) return -1;
+    if (lease->logged == NULL && (lease->logged = new_changes()) == NULL) return -1;
     /* Allocate first, because nothing may fail once the frame is in the log. */
     if (!reserve_keys(lease->logged, node->changes)) return -1;
     PyObject *frame = changes_frame(node->changes, log->seed, log->segment, log->size,
@@ -83,7 +82,8 @@ static int log_batch(Node *node) {
     if (rc == 1) {
         log->size += (uint64_t)PyBytes_GET_SIZE(frame);
         log->position++;
-        lease->logged_bytes += node->changes->states.size;
+        node->is_logged = true;
+        lease->logged_bytes += node->changes->records.size;
         copy_keys(lease->logged, node->changes);
     }
     Py_DECREF(frame);
@@ -100,6 +100,7 @@ static bool is_log_due(const NodeLease *lease) {
 
 /* Send the batch's replies in the order of `Node.on_logged`: those of reads come first. */
 static bool send_replies(Node *node, Link *link) {
+    assert(change_count(node) ? node->is_logged : node->lease.may_reply); /* rule persist-first */
     const Buffer *replies = node->reads.size ? &node->reads : &node->writes;
     Slice writes = {node->writes.ptr, node->writes.size};
     if (node->reads.size && !append_bytes(&node->reads, writes)) return PyErr_NoMemory() != NULL;
@@ -162,6 +163,7 @@ static bool release(PyObject *path) {
                                               lease.deferred != NULL ? lease.deferred : Py_None,
                                               lease.deferred_at));
     else undo_batch(node); /* the maps must not keep unlogged changes */
+    assert(result == NULL || !node->in_batch); /* the state machine has learnt of every change */
     clear_node_lease(&lease);
     Py_XDECREF(result);
     return result != NULL;

@@ -150,7 +150,7 @@ int fetch(Node *node, Request *request) {
         if (block != NULL) {
             read_state(block, &view);
             size += state_size(&view);
-            if (state_size(&view) > LONG_BYTES || size > node->batch_bytes) return 0;
+            if (size > node->limits.batch_bytes) return 0;
             put_state(replies, &view);
         } else {
             put_bytes(replies, NULL, 0);

@@ -1,142 +1,72 @@
-/* A storage node's mints and merges, and their rollback. The handlers return 1 if done, 0 if the
- * slow path is needed, and -1 on error. */
+/* A storage node's mints and merges, as in core/replica/replica.py. The functions that return an
+ * int return 1 if done, 0 if the slow path is needed, and -1 on error. */
+#include "mints.h"
 #include "node.h"
 
-#include "overwrites.h"
+/* As in core/replica/unpersisted.py. */
+enum { COMBINE_BYTES = 16 * 1024 };
 
-static uint64_t *last_life(Node *node) { return node->lives.buf; }
+/* What a node holds for a key. Do not copy the struct, because `state` may point into `view`. */
+typedef struct {
+    Block **entry;      /* NULL if the key is absent */
+    const State *state; /* NULL if the key is absent */
+    State parsed;
+    StateView view;
+} Held;
 
-/* ---- changes */
+/* Look a key up. Returns false if its state is not in canonical form. */
+static bool find_held(Node *node, const Row *row, Held *held) {
+    held->entry = find_entry(table_at(node, row->partition), row_key(row));
+    held->state = held->entry != NULL ? &held->parsed : NULL;
+    if (held->entry == NULL) return true;
+    read_state(*held->entry, &held->view);
+    return parse_stored_state(&held->parsed, &held->view);
+}
 
-/* Reserve space for `rows` more changes with `bytes` bytes of states. Returns false on error. */
-static bool reserve_changes(Node *node, size_t rows, size_t bytes) {
-    if (node->changes == NULL) node->changes = new_changes(node->hints);
-    Changes *changes = node->changes;
-    if (changes == NULL || !reserve_change_rows(changes, rows)) return false;
-    if (reserve(&changes->states, bytes + 1) != NULL) return true; /* 0 bytes could return NULL */
-    PyErr_NoMemory();
+/* Return the remembered dot of a put whose version this node has removed, or NULL. */
+static const Block *find_put(const Node *node, Key put_id) {
+    const Block *dot = find_block(node->young, put_id);
+    return dot != NULL ? dot : find_block(node->old, put_id);
+}
+
+/* Return the latest writer id of this incarnation in a state, or NULL. `state` may be NULL. */
+static const uint8_t *latest_own(const Node *node, const State *state) {
+    return state != NULL && node->may_mint ? own_writer(state, node->prefix) : NULL;
+}
+
+static bool is_same_writer(const uint8_t *a, const uint8_t *b) {
+    return a != NULL && b != NULL ? memcmp(a, b, WRITER_ID_SIZE) == 0 : a == b;
+}
+
+/* Return whether the slow path would combine the merge with an earlier change of this request,
+ * whose changes start at row `first`; see `Changes.merge`. */
+static bool would_be_combined(const Node *node, const Row *row, const Held *held, size_t first) {
+    if (held->state == NULL || held->state->size <= COMBINE_BYTES || node->merge.removed_count)
+        return false;
+    for (size_t i = first; i < node->changes->count; i++)
+        if (node->changes->rows[i].hash == row->hash) return true;
     return false;
 }
 
-static Key key_at(const Changes *changes, size_t row) {
-    return (Key){changed_key(changes, row), changes->rows[row].hash};
+/* Prepare a request's changes, and prefetch what they will read. Returns false on error. */
+static bool begin_changes(Node *node, Request *request) {
+    size_t bytes = 0;
+    for (size_t i = 0; i < request->count; i++) bytes += PAYLOAD_AT + request->rows[i].value.size;
+    if (node->changes == NULL && (node->changes = new_changes()) == NULL) return false;
+    if (!reserve_change_rows(node->changes, request->count)) return false;
+    prefetch_rows(node, request);
+    return reserve_or_raise(&node->changes->records, bytes) != NULL;
 }
 
-/* Parse a stored state. Returns false unless it has a single version, which refers to `view`. */
-static bool read_held(const Block *block, StateView *view, SingleVersion *held) {
-    read_state(block, view);
-    return read_single_version(held, view->head, state_size(view));
-}
-
-/* Undo `save_dot`: restore the dot, if any, that was stored under the replaced state's put id. */
-static void restore_dot(Node *node, const Change *change) {
-    StateView view;
-    SingleVersion before;
-    read_held(change->before, &view, &before);
-    Key id = hash_key((Slice){put_id_of(&before), PUT_ID_SIZE});
-    Block *dot;
-    if (change->old_dot != NULL)
-        put_block(node->young, id, change->old_dot, &dot); /* no malloc */
-    else dot = remove_block(node->young, id);
-    if (dot != NULL) free_block(dot);
-}
-
-/* Roll back the changes from row `first` on, newest first. Preserves a pending exception. */
-void undo(Node *node, size_t first) {
-    PyObject *type, *value, *trace;
-    Changes *changes = node->changes;
-    if (change_count(node) <= first) return;
-    PyErr_Fetch(&type, &value, &trace);
-    while (changes->count > first) {
-        size_t row = changes->count - 1;
-        Change *change = &changes->rows[row];
-        Block *after;
-        size_t content = change->table->content;
-        if (change->before != NULL)
-            put_block(change->table, key_at(changes, row), change->before, &after); /* no malloc */
-        else
-            after = remove_block(change->table, key_at(changes, row));
-        if (after != NULL) free_block(after);
-        changes->growth += (int64_t)change->table->content - (int64_t)content;
-        if (change->dot_saved) restore_dot(node, change);
-        if (change->was_deleted) {
-            PyObject *key = to_bytes(changed_key(changes, row));
-            if (key != NULL) PySet_Add(node->deleted, key);
-            Py_XDECREF(key);
-            PyErr_Clear();
-        }
-        Py_DECREF(change->table);
-        changes->count--;
-        changes->keys.size = key_start(changes, row);
-        changes->states.size = state_start(changes, row);
+/* Prefetch the index cells in which the put ids of the replaced states will be remembered. */
+static void prefetch_put_ids(Node *node, const Request *request) {
+    for (size_t i = 0; request->count > 1 && i < request->count; i++) {
+        const Row *row = &request->rows[i];
+        const Block *block = find_block(table_at(node, row->partition), row_key(row));
+        Slice id = block != NULL ? block_put_id(block) : (Slice){NULL, 0};
+        if (id.ptr != NULL) prefetch_key(node->young, hash_key(id).hash);
     }
-    PyErr_Restore(type, value, trace);
 }
-
-/* Return 1 if this node deleted the key, so that its next mint needs a new writer id
- * (core/replica/lives.py). Returns 0 if not, and -1 on error. */
-static int is_deleted(Node *node, Slice key) {
-    if (PySet_GET_SIZE(node->deleted) == 0) return 0;
-    PyObject *object = to_bytes(key);
-    int found = object == NULL ? -1 : PySet_Contains(node->deleted, object);
-    Py_XDECREF(object);
-    return found;
-}
-
-static bool clear_deleted(Node *node, Slice key) {
-    PyObject *object = to_bytes(key);
-    int rc = object == NULL ? -1 : PySet_Discard(node->deleted, object);
-    Py_XDECREF(object);
-    return rc >= 0;
-}
-
-/* Store the replaced state's dot under its put id, so that a retry of that put is recognised. */
-static bool save_dot(Node *node, Change *change, const SingleVersion *before) {
-    Slice id = {put_id_of(before), PUT_ID_SIZE};
-    uint8_t encoded[DOT_SIZE];
-    copy_dot(encoded, before);
-    Block *dot = new_block(id, (Slice){encoded, DOT_SIZE}, NULL);
-    if (dot == NULL) return false;
-    change->dot_saved = put_block(node->young, hash_key(id), dot, &change->old_dot);
-    if (!change->dot_saved) free_block(dot);
-    return change->dot_saved;
-}
-
-/* Store a key's new state, which the caller wrote just past the end of `changes->states`. `entry`
- * and `before` are the old table entry and state, or NULL for a new key. On error, returns false,
- * and the caller must call `undo`. */
-static bool store_state(Node *node, const Row *row, Key key, Block **entry,
-                        const SingleVersion *before, size_t size) {
-    Changes *changes = node->changes;
-    Table *table = table_at(node, row->partition);
-    Slice state = {changes->states.ptr + changes->states.size, size};
-    int was_deleted = before == NULL ? is_deleted(node, row->key) : 0;
-    uint8_t *copy = was_deleted < 0 ? NULL : reserve(&changes->keys, row->key.size + 1);
-    if (copy == NULL) {
-        if (!PyErr_Occurred()) PyErr_NoMemory();
-        return false;
-    }
-    Block *block = new_block(row->key, state, NULL), *old = NULL;
-    if (block == NULL) return false;
-    size_t content = table->content;
-    if (entry != NULL) {
-        old = replace_block(table, entry, block);
-    } else if (!add_block(table, key, block)) {
-        free_block(block);
-        return false;
-    }
-    memcpy(copy, row->key.ptr, row->key.size);
-    changes->keys.size += row->key.size;
-    changes->states.size += size;
-    changes->growth += (int64_t)table->content - (int64_t)content;
-    Change *rec = &changes->rows[changes->count++];
-    *rec = (Change){(Table *)Py_NewRef((PyObject *)table), old, NULL, changes->keys.size,
-                    changes->states.size, row->partition, key.hash, false, was_deleted == 1};
-    if (before != NULL) return save_dot(node, rec, before);
-    return was_deleted == 0 || clear_deleted(node, row->key);
-}
-
-/* ---- Mint and Merge */
 
 static bool record_write(Node *node, const Request *request) {
     if (node->write_calls == NULL && (node->write_calls = PyList_New(0)) == NULL) return false;
@@ -146,149 +76,143 @@ static bool record_write(Node *node, const Request *request) {
     return ok;
 }
 
-/* Prefetch the index cells that `save_dot` will need for the put ids of the replaced states. */
-static void prefetch_put_ids(Node *node, const Request *request) {
-    for (size_t i = 0; i < request->count; i++) {
-        const Row *row = &request->rows[i];
-        const Block *block = find_block(table_at(node, row->partition), row_key(row));
-        Slice id = block != NULL ? block_put_id(block) : (Slice){NULL, 0};
-        if (id.ptr != NULL) prefetch_key(node->young, hash_key(id).hash);
+/* ---- Mint */
+
+/* Compute the stored put id of each row. Returns NULL on error. */
+static const StoredId *stored_ids(Node *node, const Request *request) {
+    uint8_t digests[HASH_LANES][PUT_ID_SIZE];
+    StoredId *ids = (StoredId *)reserve_or_raise(&node->stored_ids, request->count * sizeof *ids);
+    for (size_t i = 0; ids != NULL && i < request->count; i++) {
+        if (i % HASH_LANES == 0)
+            hash_put_ids(digests, &request->rows[i], Py_MIN(request->count - i, HASH_LANES));
+        memcpy(ids[i].id, digests[i % HASH_LANES], PUT_ID_SIZE);
+        ids[i].hash = hash_key((Slice){ids[i].id, PUT_ID_SIZE}).hash;
+        prefetch_key(node->young, ids[i].hash);
+        prefetch_key(node->old, ids[i].hash);
     }
+    return ids;
 }
 
-enum { OPERATION_HEAD = PUT_ID_SIZE + 7 };
-
-/* Write the header that operation_id (core/versions/mint.py) hashes before a put's value. */
-static void write_head(uint8_t head[OPERATION_HEAD], const Row *row) {
-    memcpy(head, row->put_id.ptr, PUT_ID_SIZE);
-    memcpy(head + PUT_ID_SIZE, "0.0.-1.", 7); /* kind VALUE, no TTL, no context */
+/* Rule known-outcomes: return whether this node has seen the put before. */
+static bool is_retry(const Node *node, const State *held, const StoredId *put) {
+    if (find_put(node, (Key){{put->id, PUT_ID_SIZE}, put->hash}) != NULL) return true;
+    return held != NULL && (has_version_of(held, put->id) || has_mark(held, put->id));
 }
 
-/* Compute the stored put ids of one row, or four if their values are small. Returns how many. */
-static size_t hash_puts(StoredId *operations, const Row *rows, size_t count) {
-    uint8_t blocks[HASH_LANES][HASH_BLOCK], result[HASH_LANES][PUT_ID_SIZE], head[OPERATION_HEAD];
-    size_t sizes[HASH_LANES];
-    bool all_short = count >= HASH_LANES;
-    for (size_t i = 0; all_short && i < HASH_LANES; i++) {
-        Slice value = rows[i].value;
-        sizes[i] = OPERATION_HEAD + value.size;
-        all_short = sizes[i] <= HASH_BLOCK;
-        if (!all_short) break;
-        write_head(blocks[i], &rows[i]);
-        memcpy(blocks[i] + OPERATION_HEAD, value.ptr, value.size);
-        memset(blocks[i] + sizes[i], 0, HASH_BLOCK - sizes[i]);
+/* Rule new-lives: choose a version's dot, as core/replica/lives.py does. */
+static int choose_dot(Node *node, const Row *row, const State *held, NewVersion *version) {
+    if (PySet_GET_SIZE(node->ended)) {
+        PyObject *key = to_bytes(row->key);
+        int has_ended = key == NULL ? -1 : PySet_Contains(node->ended, key);
+        Py_XDECREF(key);
+        if (has_ended) return has_ended < 0 ? -1 : 0;
     }
-    if (!all_short) {
-        write_head(head, rows);
-        blake2b_16(operations->id, head, sizeof head, rows->value.ptr, rows->value.size);
-        return 1;
-    }
-    blake2b_16_x4(result, NULL, (const uint8_t(*)[HASH_BLOCK])blocks, sizes);
-    for (size_t i = 0; i < HASH_LANES; i++) memcpy(operations[i].id, result[i], PUT_ID_SIZE);
-    return HASH_LANES;
+    const uint8_t *own = latest_own(node, held);
+    memcpy(version->writer, node->prefix, PREFIX_SIZE);
+    write_u64(version->writer + PREFIX_SIZE,
+              own != NULL ? read_u64(own + PREFIX_SIZE) : ++*last_life(node));
+    version->counter = own != NULL ? counter_of(own) + 1 : 1;
+    return 1;
 }
 
-static bool hash_put_ids(Node *node, const Request *request) {
-    if (request->count > node->op_cap) {
-        StoredId *grown = PyMem_Realloc(node->operations, request->count * sizeof(StoredId));
-        if (grown == NULL) return PyErr_NoMemory() != NULL;
-        node->operations = grown;
-        node->op_cap = request->count;
-    }
-    for (size_t i = 0; i < request->count;)
-        i += hash_puts(&node->operations[i], &request->rows[i], request->count - i);
-    for (size_t i = 0; i < request->count; i++) {
-        StoredId *op = &node->operations[i];
-        op->hash = hash_key((Slice){op->id, PUT_ID_SIZE}).hash;
-        prefetch_key(node->young, op->hash);
-        prefetch_key(node->old, op->hash);
-    }
+/* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
+ * is not a valid clock. */
+static bool find_replaced(const Row *row, const State *held, State *replaced) {
+    if (row->context.ptr != NULL)
+        return parse_state(replaced, row->context) && replaced->version_count == 0;
+    *replaced = held != NULL ? *held : state_of((Slice){EMPTY_CLOCK, CLOCK_AT});
     return true;
 }
 
-static int mint_row(Node *node, const Row *row, const StoredId *op) {
-    Key id = {{op->id, PUT_ID_SIZE}, op->hash}, key = row_key(row);
-    if (find_entry(node->young, id) != NULL || find_entry(node->old, id) != NULL) return 0;
-    Block **entry = find_entry(table_at(node, row->partition), key);
-    StateView view;
-    SingleVersion held;
-    if (entry != NULL) {
-        if (!read_held(*entry, &view, &held) || knows_put(&held, op->id)) return 0;
-        int deleted = is_deleted(node, row->key);
-        if (deleted) return deleted < 0 ? -1 : 0;
-    }
-    Buffer *states = &node->changes->states;
-    const SingleVersion *before = entry != NULL ? &held : NULL;
-    NewVersion version = {op->id, row->value, node->wall_ms};
-    size_t size = write_overwrite(states, before, &version, node->prefix, last_life(node));
-    if (size == 0) {
-        states->failed = false;
-        PyErr_NoMemory();
-        return -1;
-    }
-    return store_state(node, row, key, entry, before, size) ? 1 : -1;
+static bool may_have_too_many_siblings(const Node *node) {
+    const Merge *merge = &node->merge;
+    return merge->kept_count > 1 &&
+           (merge->kept_count > node->limits.siblings || merge->size > node->limits.sibling_bytes);
 }
 
-static size_t values_size(const Request *request) {
-    size_t size = 0;
-    for (size_t i = 0; i < request->count; i++) size += request->rows[i].value.size;
-    return size;
-}
-
-/* Write the reply to a mint whose changes start at row `first`. Returns false on error. */
-static bool reply_mint(Node *node, const Request *request, size_t first) {
-    const Changes *changes = node->changes;
-    size_t start = begin_reply(&node->writes, 5, request, MINTED);
-    put_array(&node->writes, request->count);
-    for (size_t i = first; i < changes->count; i++) {
-        Slice state = changed_state(changes, i);
-        put_bytes(&node->writes, state.ptr, state.size);
-    }
-    put_array(&node->writes, 0); /* no contexts: each is the clock of its state */
-    put_array(&node->writes, 0); /* no error codes: all keys succeeded */
-    return end_reply(&node->writes, start) && record_write(node, request);
+/* Mint one key, and append its delta to the reply. The request's changes start at row `first`. */
+static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first) {
+    Held held;
+    State replaced;
+    NewVersion version = {.wall_ms = node->wall_ms, .stored_id = id->id, .put = row};
+    if (!find_held(node, row, &held) || is_retry(node, held.state, id)) return 0;
+    if (!find_replaced(row, held.state, &replaced)) return 0;
+    int rc = choose_dot(node, row, held.state, &version);
+    if (rc != 1) return rc;
+    if (!write_delta(&node->delta, &version, &replaced)) return -1;
+    Slice encoded = {node->delta.ptr, node->delta.size};
+    State delta = state_of(encoded);
+    if ((rc = merge_states(&node->merge, held.state, &delta)) != 1) return rc;
+    /* The context may contain a later life of this node; see `DotAllocator.on_minted`. */
+    if (!is_same_writer(latest_own(node, &node->merge.clock), version.writer)) return 0;
+    if (node->merge.result == EQUALS_HELD || may_have_too_many_siblings(node)) return 0;
+    if (would_be_combined(node, row, &held, first)) return 0;
+    put_bytes(&node->writes, encoded.ptr, encoded.size);
+    return apply_merge(node, row, held.entry, encoded, (Slice){NULL, 0});
 }
 
 int mint(Node *node, Request *request) {
-    if (!reserve_changes(node, request->count, values_size(request) + request->count * PAYLOAD_AT))
-        return -1;
-    prefetch_rows(node, request);
-    if (!hash_put_ids(node, request)) return -1;
+    const StoredId *ids = begin_changes(node, request) ? stored_ids(node, request) : NULL;
+    if (ids == NULL) return -1;
     prefetch_put_ids(node, request);
-    size_t first = node->changes->count;
-    uint64_t life = *last_life(node);
-    int rc = 1;
-    for (size_t i = 0; rc == 1 && i < request->count; i++)
-        rc = mint_row(node, &request->rows[i], &node->operations[i]);
-    if (rc == 1 && !reply_mint(node, request, first)) rc = -1;
-    if (rc != 1) { /* roll back, so that only answered requests are logged */
-        undo(node, first);
-        *last_life(node) = life;
+    size_t first = node->changes->count, start = begin_reply(&node->writes, 5, request, MINTED);
+    put_array(&node->writes, request->count);
+    for (size_t i = 0; i < request->count; i++) {
+        int rc = mint_row(node, &request->rows[i], &ids[i], first);
+        if (rc != 1) return rc;
     }
-    return rc;
+    put_array(&node->writes, 0); /* no contexts: each is the clock of its delta */
+    put_array(&node->writes, 0); /* no error codes: all keys succeeded */
+    return end_reply(&node->writes, start) && record_write(node, request) ? 1 : -1;
 }
 
-/* Merge one key. Returns 1 if stored, 2 if already present, 0 for the slow path, -1 on error. */
-static int merge_row(Node *node, const Row *row) {
-    const uint8_t *state = row->value.ptr;
-    size_t size = row->value.size;
-    if (size < PAYLOAD_AT) return 0;
-    Key key = row_key(row);
-    Block **entry = find_entry(table_at(node, row->partition), key);
-    const uint8_t *prefix = node->may_mint ? node->prefix : NULL;
-    StateView view;
-    SingleVersion held, incoming;
-    if (entry == NULL) {
-        if (prefix != NULL && memmem(state, size, prefix, PREFIX_SIZE) != NULL) return 0;
-    } else {
-        bool is_single = read_held(*entry, &view, &held);
-        if (state_equals(&view, row->value)) return 2;
-        if (!is_single || !read_single_version(&incoming, state, size)) return 0;
-        if (!supersedes(&incoming, &held, prefix)) return 0;
+/* ---- Merge */
+
+/* Rule one-event: return whether `incoming` may have a second version of a put that was overwritten
+ * here; see `Replica._already_replaced`. The two states have just been merged. */
+static bool may_repeat_put(const Node *node, const State *incoming) {
+    const Merge *merge = &node->merge;
+    Version only = first_version(incoming);
+    /* A single version that replaces another put is never hidden, which saves most lookups. */
+    if (incoming->version_count == 1 && merge->removed_count &&
+        !is_of_put(&merge->removed[0], put_id_of(&only)))
+        return false;
+    FOR_EACH_VERSION(version, incoming) {
+        const Block *remembered = find_put(node, hash_key((Slice){put_id_of(&version), PUT_ID_SIZE}));
+        uint8_t dot[DOT_SIZE];
+        StateView view;
+        if (remembered == NULL) continue;
+        read_state(remembered, &view);
+        copy_dot(dot, &version);
+        if (!state_equals(&view, (Slice){dot, DOT_SIZE})) return true;
     }
-    Buffer *states = &node->changes->states;
-    memcpy(states->ptr + states->size, state, size);
-    return store_state(node, row, key, entry, entry != NULL ? &held : NULL, size) ? 1 : -1;
+    return false;
+}
+
+/* Handle a state that changes nothing. Only the slow path logs a new hint for such a state. */
+static int keep_held(const Node *node, const Row *row, Slice hint_for) {
+    PyObject *hints;
+    if (hint_for.size == 0) return 1;
+    int rc = find_hints(node, row->key, &hints);
+    return rc != 1 ? rc : has_hint_for(hints, hint_for);
+}
+
+/* Merge one key. The request's changes start at row `first`. */
+static int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
+    Held held;
+    State incoming;
+    if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
+    if (held.state != NULL && state_equals(&held.view, row->value))
+        return keep_held(node, row, hint_for);
+    int rc = merge_states(&node->merge, held.state, &incoming);
+    if (rc != 1) return rc;
+    if (held.state != NULL && may_repeat_put(node, &incoming)) return 0;
+    if (node->merge.result == EQUALS_HELD) return keep_held(node, row, hint_for);
+    /* Rule new-lives: a writer id of this node may have come back; see `DotAllocator.watch`. */
+    if (!is_same_writer(latest_own(node, &node->merge.clock), latest_own(node, held.state)))
+        return 0;
+    if (would_be_combined(node, row, &held, first)) return 0;
+    return apply_merge(node, row, held.entry, row->value, hint_for);
 }
 
 /* Write the reply to a merge whose changes start at row `first`. Returns false on error. */
@@ -299,14 +223,20 @@ static bool reply_merge(Node *node, const Request *request, size_t first) {
     return has_changed ? record_write(node, request) : record_read(node, request, request->count);
 }
 
+static bool has_room_for_hints(const Node *node, const Request *request) {
+    int64_t size = 0;
+    for (size_t i = 0; i < request->count; i++) size += (int64_t)request->rows[i].value.size;
+    return size <= node->hint_room;
+}
+
 int merge(Node *node, Request *request) {
-    if (!reserve_changes(node, request->count, values_size(request))) return -1;
-    prefetch_rows(node, request);
+    if (request->hint_for.size && !has_room_for_hints(node, request)) return 0;
+    if (!begin_changes(node, request)) return -1;
     prefetch_put_ids(node, request);
     size_t first = node->changes->count;
-    int rc = 1;
-    for (size_t i = 0; rc > 0 && i < request->count; i++) rc = merge_row(node, &request->rows[i]);
-    if (rc > 0) rc = reply_merge(node, request, first) ? 1 : -1;
-    if (rc < 1) undo(node, first);
-    return rc;
+    for (size_t i = 0; i < request->count; i++) {
+        int rc = merge_row(node, &request->rows[i], request->hint_for, first);
+        if (rc != 1) return rc;
+    }
+    return reply_merge(node, request, first) ? 1 : -1;
 }

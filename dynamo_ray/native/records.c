@@ -1,4 +1,4 @@
-/* Encodes hint-free records as a log frame, byte for byte like storage/frames.py and codec.py. */
+/* Encodes records as a log frame, byte for byte like storage/frames.py and codec.py. */
 #include "changes.h"
 #include "checks.h"
 #include "functions.h"
@@ -31,17 +31,21 @@ static uint8_t *put_constant(uint8_t *pos, const uint8_t *bytes, size_t size) {
 
 static uint64_t padded(uint64_t size) { return (size + 7) & ~(uint64_t)7; }
 
-BodyLayout body_layout(uint64_t rows, uint64_t keys_size, uint64_t states_size) {
-    uint64_t ends = padded(4 * rows + 4);
-    BodyLayout body = {.rows = rows, .keys_size = keys_size, .states_size = states_size};
-    body.key_ends = padded(4 * rows);
-    body.keys = body.key_ends + ends;
-    body.state_ends = body.keys + padded(keys_size);
-    body.states = body.state_ends + ends;
-    body.hint_bits = body.states + padded(states_size);
-    body.hint_ends = body.hint_bits + padded((rows + 7) / 8);
-    body.size = body.hint_ends + ends;
-    return body;
+/* Return the size of the hints' null bitmap, which Arrow omits if every row has a hint. */
+static uint64_t hint_bits_size(const BodyLayout *body) {
+    return body->hinted_rows < body->rows ? (body->rows + 7) / 8 : 0;
+}
+
+void lay_out_body(BodyLayout *body) {
+    uint64_t ends = padded(4 * body->rows + 4);
+    body->key_ends = padded(4 * body->rows);
+    body->keys = body->key_ends + ends;
+    body->state_ends = body->keys + padded(body->keys_size);
+    body->states = body->state_ends + ends;
+    body->hint_bits = body->states + padded(body->states_size);
+    body->hint_ends = body->hint_bits + padded(hint_bits_size(body));
+    body->hints = body->hint_ends + ends;
+    body->size = body->hints + padded(body->hints_size);
 }
 
 void write_message_head(uint8_t *pos, const BodyLayout *body) {
@@ -50,9 +54,10 @@ void write_message_head(uint8_t *pos, const BodyLayout *body) {
         0, 0, 0, 4 * rows, /* partitions; without a null bitmap, because nothing is null */
         body->key_ends, 0, body->key_ends, ends, body->keys, body->keys_size,
         body->state_ends, 0, body->state_ends, ends, body->states, body->states_size,
-        body->hint_bits, (rows + 7) / 8, body->hint_ends, ends, body->size, 0,
+        body->hint_bits, hint_bits_size(body), body->hint_ends, ends, body->hints, body->hints_size,
     };
-    const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows}; /* rows, nulls */
+    /* The numbers of rows and nulls in each column. */
+    const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows - body->hinted_rows};
     pos = put_constant(pos, MESSAGE, sizeof MESSAGE);
     pos = put_le(pos, body->size, 8);
     pos = put_constant(pos, BATCH, sizeof BATCH);
@@ -63,9 +68,10 @@ void write_message_head(uint8_t *pos, const BodyLayout *body) {
     for (int i = 0; i < 8; i++) pos = put_le(pos, columns[i], 8);
 }
 
-/* The records to encode: either three Python columns, or the fast path's Changes object. */
+/* The records to encode: either Python columns, or the fast path's Changes object. */
 typedef struct {
     PyObject *partitions, *keys, *states;
+    PyObject *hints;        /* NULL if no record has any */
     const Changes *changes; /* if not NULL, the columns are not set */
     size_t rows;
 } Source;
@@ -83,7 +89,28 @@ static void write_column(uint8_t *ends, uint8_t *content, PyObject *column, size
     }
 }
 
-/* Zero the alignment padding after each buffer, and the all-null hints column. */
+/* Return the concatenated node ids in a record's hints. */
+static Slice hints_at(const Source *src, size_t row) {
+    PyObject *hints = src->changes != NULL ? src->changes->rows[row].hints
+                      : src->hints != NULL ? PySequence_Fast_GET_ITEM(src->hints, (Py_ssize_t)row)
+                                           : NULL;
+    return hints != NULL ? slice_of(hints) : (Slice){NULL, 0};
+}
+
+/* Write the hints column into zeroed memory. A record without hints has a null there. */
+static void write_hints(uint8_t *content, const BodyLayout *body, const Source *src) {
+    uint64_t end = 0;
+    for (size_t i = 0; i < src->rows; i++) {
+        Slice hints = hints_at(src, i);
+        if (hints.size) memcpy(content + body->hints + end, hints.ptr, hints.size);
+        if (hints.size && hint_bits_size(body))
+            content[body->hint_bits + i / 8] |= (uint8_t)(1 << i % 8);
+        end += hints.size;
+        put_le(content + body->hint_ends + 4 * i + 4, end, 4);
+    }
+}
+
+/* Zero the alignment padding after each buffer, and the hints column. */
 static void clear_gaps(uint8_t *content, const BodyLayout *body) {
     const uint64_t ends[] =
         {body->key_ends, body->keys, body->state_ends, body->states, body->hint_bits};
@@ -95,6 +122,7 @@ static void clear_gaps(uint8_t *content, const BodyLayout *body) {
 static void write_body(uint8_t *content, const BodyLayout *body, const Source *src) {
     const Changes *changes = src->changes;
     clear_gaps(content, body);
+    if (body->hinted_rows) write_hints(content, body, src);
     uint8_t *key_ends = content + body->key_ends, *state_ends = content + body->state_ends;
     if (changes == NULL) {
         for (size_t i = 0; i < src->rows; i++) {
@@ -111,10 +139,10 @@ static void write_body(uint8_t *content, const BodyLayout *body, const Source *s
         const Change *change = &changes->rows[i];
         put_le(content + 4 * i, change->partition, 4);
         put_le(key_ends + 4 * i + 4, change->key_end, 4); /* skip the leading 0 */
-        put_le(state_ends + 4 * i + 4, change->state_end, 4);
+        put_le(state_ends + 4 * i + 4, change->record_end, 4);
     }
     memcpy(content + body->keys, changes->keys.ptr, changes->keys.size);
-    memcpy(content + body->states, changes->states.ptr, changes->states.size);
+    memcpy(content + body->states, changes->records.ptr, changes->records.size);
 }
 
 /* Return the total size of a column's items, or -1 if any item is not a bytes object. */
@@ -128,7 +156,7 @@ static int64_t size_of_column(PyObject *column) {
 }
 
 static Slice state_at(const Source *src, size_t row) {
-    if (src->changes != NULL) return changed_state(src->changes, row);
+    if (src->changes != NULL) return change_record(src->changes, row);
     PyObject *state = PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row);
     return (Slice){(const uint8_t *)PyBytes_AS_STRING(state), (size_t)PyBytes_GET_SIZE(state)};
 }
@@ -137,7 +165,7 @@ static Slice state_at(const Source *src, size_t row) {
 static uint8_t frame_kind(const Source *src) {
     for (size_t i = 0; i < src->rows; i++) {
         Slice state = state_at(src, i);
-        if (state.size > 0 && state.ptr[0] == 2) return 2;
+        if (state.size > 0 && state.ptr[0] == DELTA_RECORD) return 2;
     }
     return 0;
 }
@@ -166,7 +194,7 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
     const Changes *changes = src->changes;
     size_t rows = src->rows;
     int64_t keys_size = changes != NULL ? (int64_t)changes->keys.size : size_of_column(src->keys);
-    int64_t states_size = changes != NULL ? (int64_t)changes->states.size
+    int64_t states_size = changes != NULL ? (int64_t)changes->records.size
                                           : size_of_column(src->states);
     if (rows == 0 || keys_size < 0 || states_size < 0 ||
         keys_size + states_size + 32 * (int64_t)rows > limit)
@@ -178,7 +206,13 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
         PyMem_Free(parts);
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
-    BodyLayout body = body_layout(rows, (uint64_t)keys_size, (uint64_t)states_size);
+    BodyLayout body = {.rows = rows, .keys_size = (uint64_t)keys_size,
+                       .states_size = (uint64_t)states_size};
+    for (size_t i = 0; i < rows; i++) {
+        body.hinted_rows += hints_at(src, i).size > 0;
+        body.hints_size += hints_at(src, i).size;
+    }
+    lay_out_body(&body);
     size_t head = FRAME_SIZE + 4 + 4 * (size_t)count, size = MESSAGE_HEAD + body.size;
     PyObject *frame = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(head + size));
     if (frame != NULL) {
@@ -209,30 +243,44 @@ PyObject *changes_frame(const Changes *changes, uint32_t seed, uint64_t segment,
     return encode_frame(&src, seed, segment, offset, position, limit);
 }
 
+/* Return the Changes object of which these are the log's columns, or NULL. */
+static const Changes *changes_of(PyObject *const columns[4]) {
+    const Changes *changes = column_changes(columns[0], PARTITIONS);
+    bool is_whole = column_changes(columns[1], KEYS) == changes &&
+                    column_changes(columns[2], RECORDS) == changes &&
+                    column_changes(columns[3], HINTS) == changes;
+    return is_whole ? changes : NULL;
+}
+
+/* Return the source for lists or tuples. It has no rows if the slow path must encode them. */
+static Source source_of(PyObject *const columns[4]) {
+    Py_ssize_t rows = PySequence_Fast_GET_SIZE(columns[0]);
+    PyObject *hints = PySequence_Fast_GET_SIZE(columns[3]) ? columns[3] : NULL;
+    bool fits = rows == PySequence_Fast_GET_SIZE(columns[1]) &&
+                rows == PySequence_Fast_GET_SIZE(columns[2]);
+    if (hints != NULL)
+        fits = fits && rows == PySequence_Fast_GET_SIZE(hints) && size_of_column(hints) >= 0;
+    return (Source){columns[0], columns[1], columns[2], hints, NULL, fits ? (size_t)rows : 0};
+}
+
+/* record_frame(partitions, keys, states, hints, seed, segment, offset, position, limit) */
 PyObject *record_frame(PyObject *Py_UNUSED(module), PyObject *args) {
-    PyObject *inputs[3], *columns[3] = {NULL, NULL, NULL}, *frame = NULL;
+    PyObject *inputs[4], *columns[4] = {NULL}, *frame = NULL;
     unsigned int seed;
     unsigned long long segment, offset, position;
     Py_ssize_t limit;
-    if (!PyArg_ParseTuple(args, "OOOIKKKn", &inputs[0], &inputs[1], &inputs[2], &seed, &segment,
-                          &offset, &position, &limit))
+    if (!PyArg_ParseTuple(args, "OOOOIKKKn", &inputs[0], &inputs[1], &inputs[2], &inputs[3], &seed,
+                          &segment, &offset, &position, &limit))
         return NULL;
-    const Changes *changes = column_changes(inputs[0], PARTITIONS);
-    if (changes != NULL && column_changes(inputs[1], KEYS) == changes &&
-        column_changes(inputs[2], AFTER) == changes)
-        return changes_frame(changes, seed, segment, offset, position, limit);
+    const Changes *changes = changes_of(inputs);
+    if (changes != NULL) return changes_frame(changes, seed, segment, offset, position, limit);
     bool ok = true;
-    for (int i = 0; i < 3 && ok; i++) {
-        columns[i] = PySequence_Fast(inputs[i], "a column must be a sequence");
-        ok = columns[i] != NULL;
-    }
+    for (int i = 0; i < 4 && ok; i++)
+        ok = (columns[i] = PySequence_Fast(inputs[i], "a column must be a sequence")) != NULL;
     if (ok) {
-        Py_ssize_t rows = PySequence_Fast_GET_SIZE(columns[1]);
-        bool same_len = rows == PySequence_Fast_GET_SIZE(columns[0]) &&
-            rows == PySequence_Fast_GET_SIZE(columns[2]);
-        Source src = {columns[0], columns[1], columns[2], NULL, same_len ? (size_t)rows : 0};
+        Source src = source_of(columns);
         frame = encode_frame(&src, seed, segment, offset, position, limit);
     }
-    for (int i = 0; i < 3; i++) Py_XDECREF(columns[i]);
+    for (int i = 0; i < 4; i++) Py_XDECREF(columns[i]);
     return frame;
 }

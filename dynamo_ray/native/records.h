@@ -1,5 +1,5 @@
-/* The layout of a log frame whose records have no hints. The frame contains an Arrow IPC message,
- * and must match storage/frames.py and storage/codec.py. */
+/* The layout of a log frame whose records all have a state. The frame contains an Arrow IPC
+ * message, and must match storage/frames.py and storage/codec.py. */
 #ifndef DYNAMO_RAY_RECORDS_H
 #define DYNAMO_RAY_RECORDS_H
 
@@ -11,11 +11,12 @@ extern const uint8_t FRAME_MAGIC[4];
 
 /* The offsets and sizes of the column buffers in the body of the Arrow message. */
 typedef struct {
-    uint64_t rows, partitions, key_ends, keys, keys_size, state_ends, states, states_size,
-        hint_bits, hint_ends, size;
+    uint64_t rows, hinted_rows, keys_size, states_size, hints_size;
+    uint64_t key_ends, keys, state_ends, states, hint_bits, hint_ends, hints, size;
 } BodyLayout;
 
-BodyLayout body_layout(uint64_t rows, uint64_t keys_size, uint64_t states_size);
+/* Compute the offsets and `size` from the counts and sizes in the first line. */
+void lay_out_body(BodyLayout *body);
 
 /* Write the Arrow message's header (MESSAGE_HEAD bytes), which precedes the body. */
 void write_message_head(uint8_t *pos, const BodyLayout *body);

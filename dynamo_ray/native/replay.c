@@ -45,7 +45,8 @@ static bool read_message(LogFrame *frame, const uint8_t *pos, uint64_t size, uin
     if (size < MESSAGE_HEAD) return false;
     uint64_t rows = read_le64(pos + 72), keys = read_le64(pos + 160), states = read_le64(pos + 208);
     if (rows == 0 || rows > size || keys > size || states > size) return false;
-    frame->body = body_layout(rows, keys, states);
+    frame->body = (BodyLayout){.rows = rows, .keys_size = keys, .states_size = states};
+    lay_out_body(&frame->body);
     if (frame->body.size != size - MESSAGE_HEAD) return false;
     write_message_head(head, &frame->body);
     if (memcmp(head, pos, MESSAGE_HEAD)) return false;
@@ -82,10 +83,6 @@ typedef struct {
 static Slice slice_at(const uint8_t *ends, const uint8_t *content, uint64_t row) {
     uint32_t start = read_le32(ends + 4 * row), end = read_le32(ends + 4 * row + 4);
     return (Slice){content + start, end - start};
-}
-
-static PyObject *to_bytes(Slice slice) {
-    return PyBytes_FromStringAndSize((const char *)slice.ptr, (Py_ssize_t)slice.size);
 }
 
 /* Append (key, before, after) to `replaced` if the state changed. Steals `before` (may be NULL). */

@@ -33,30 +33,27 @@ static bool read_partitions(Request *request, Reader *reader) {
     return !reader->failed;
 }
 
-static bool read_values(Request *request, Reader *reader) {
-    if (read_array(reader) != request->count) return false;
-    for (size_t i = 0; i < request->count; i++) {
-        request->rows[i].value = read_bytes(reader);
-        if (request->rows[i].value.ptr == NULL) return false;
-        if (request->rows[i].value.size > LONG_BYTES) return false;
-    }
-    return true;
+/* Read the header of a column, which must have one item per row. Returns false if reading failed. */
+static bool begin_column(Reader *reader, size_t count) {
+    if (read_array(reader) != count) reader->failed = true;
+    return !reader->failed;
 }
 
-/* Read a mint's put ids. Returns false if any put has a context or a TTL. */
-static bool read_simple_puts(Request *request, Reader *reader) {
-    if (read_array(reader) != request->count) return false;
-    for (size_t i = 0; i < request->count; i++)
-        if (read_bytes(reader).ptr != NULL) return false;
-    if (read_array(reader) != request->count) return false;
-    for (size_t i = 0; i < request->count; i++) {
-        request->rows[i].put_id = read_bytes(reader);
-        if (request->rows[i].put_id.size != PUT_ID_SIZE) return false;
-    }
-    if (read_array(reader) != request->count) return false;
-    for (size_t i = 0; i < request->count; i++)
-        if (read_uint(reader) != 0) return false;
-    return !reader->failed;
+static void read_values(Reader *reader, Row *rows, size_t count) {
+    if (!begin_column(reader, count)) return;
+    for (size_t i = 0; i < count; i++) rows[i].value = read_bytes(reader);
+}
+
+void read_put_columns(Reader *reader, Row *rows, size_t count) {
+    read_values(reader, rows, count);
+    if (!begin_column(reader, count)) return;
+    for (size_t i = 0; i < count; i++) rows[i].context = read_bytes(reader);
+    if (!begin_column(reader, count)) return;
+    for (size_t i = 0; i < count; i++)
+        if ((rows[i].put_id = read_bytes(reader)).size != PUT_ID_SIZE) reader->failed = true;
+    if (!begin_column(reader, count)) return;
+    for (size_t i = 0; i < count; i++)
+        if ((rows[i].ttl_ms = read_uint(reader)) > MAX_ENCODED_TTL) reader->failed = true;
 }
 
 bool read_request(Request *request, const uint8_t *payload, size_t size) {
@@ -73,10 +70,10 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     if (request->epoch.size != EPOCH_SIZE) return false;
     if (!read_keys(request, &reader) || !read_partitions(request, &reader)) return false;
     if (is_mint || is_merge) {
-        if (!read_values(request, &reader)) return false;
-        if (is_mint && !read_simple_puts(request, &reader)) return false;
-        Slice hint_for = read_bytes(&reader);
-        if (hint_for.ptr == NULL || hint_for.size != 0) return false;
+        (is_mint ? read_put_columns : read_values)(&reader, request->rows, request->count);
+        Slice owner = request->hint_for = read_bytes(&reader);
+        if (owner.ptr == NULL || (owner.size && (is_mint || owner.size != NODE_ID_SIZE)))
+            return false;
         if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
     }
     return !reader.failed && reader.ptr == reader.end;

@@ -96,17 +96,16 @@ static bool send_request(Sender *sender) {
     return sent != NULL;
 }
 
-/* Return whether `row` is a small put (see rows.put_row) or a 1-tuple with the key of a get. */
+/* Return whether `row` is a put (see rows.put_row) or a 1-tuple with the key of a get. */
 static bool is_row(PyObject *row) {
     if (!PyTuple_CheckExact(row)) return false;
-    Py_ssize_t count = PyTuple_GET_SIZE(row), size = 0;
+    Py_ssize_t count = PyTuple_GET_SIZE(row);
     if (count != 1 && count != 5) return false;
     for (Py_ssize_t i = 0; i < (count == 1 ? 1 : 4); i++) {
         PyObject *item = PyTuple_GET_ITEM(row, i);
-        if (PyBytes_CheckExact(item)) size += PyBytes_GET_SIZE(item);
-        else if (item != Py_None || i == 0 || i == 3) return false;
+        if (!PyBytes_CheckExact(item) && (item != Py_None || i == 0 || i == 3)) return false;
     }
-    return size <= LONG_BYTES && (count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4)));
+    return count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4));
 }
 
 int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,

@@ -8,16 +8,17 @@ enum { BUCKETS = 1024, HASH_SIZE = 16 };
 /* Compute a simple state's digest, matching `digest` in core/versions/version.py. The value is
  * replaced by its hash first, so that purging the value does not change the digest. */
 static void state_digest(uint8_t digest[HASH_SIZE], const StateView *state) {
+    Slice payload = {state->rest, state->rest_size};
     if (state->head[KIND_AT] != VALUE) {
-        blake2b_16(digest, state->head, PAYLOAD_AT, state->rest, state->rest_size);
+        blake2b_16(digest, NULL, (Slice[]){{state->head, PAYLOAD_AT}, payload}, 2);
         return;
     }
     uint8_t purged[PAYLOAD_AT + HASH_SIZE];
     memcpy(purged, state->head, LENGTH_AT);
     purged[KIND_AT] = PURGED;
     write_u32(purged + LENGTH_AT, HASH_SIZE);
-    blake2b_16(purged + PAYLOAD_AT, NULL, 0, state->rest, state->rest_size);
-    blake2b_16(digest, purged, sizeof purged, NULL, 0);
+    blake2b_16(purged + PAYLOAD_AT, NULL, &payload, 1);
+    blake2b_16(digest, NULL, &(Slice){purged, sizeof purged}, 1);
 }
 
 PyObject *find_stale(PyObject *Py_UNUSED(module), PyObject *args) {

@@ -86,11 +86,9 @@ class ClientMetrics:
 
     def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)
+        ends.update({(op, OK): keys for op, keys in fast_path_keys(front).items() if keys})
         fast = front.stats() if front else ()
-        for op, (keys, row) in zip(OPERATIONS.values(), fast, strict=False):
-            if not keys:
-                continue
-            ends[op, OK] += keys
+        for op, (_, row) in zip(OPERATIONS.values(), fast, strict=False):
             took[op] = took.get(op, Histogram()) + Histogram(*row)
         rows = dict.fromkeys(
             product(dict.fromkeys((*_BASE_OPS, *(op for op, _ in ends))), _BASE_OUTCOMES), 0
@@ -99,6 +97,16 @@ class ClientMetrics:
             "dynamo_operations_total": [[*what, count] for what, count in (rows | ends).items()],
             "dynamo_request_seconds": [[op, one.to_row()] for op, one in took.items() if one.count],
         }
+
+
+def fast_path_keys(front: CoordinatorFastPath | None) -> dict[str, int]:
+    """Return the number of keys that the fast path has answered, for each `op` label."""
+    keys = dict.fromkeys((*_BASE_OPS, *OPERATIONS.values()), 0)
+    if front is not None:
+        keys.update(zip(OPERATIONS.values(), (count for count, _ in front.stats()), strict=True))
+        keys["put"] -= front.deletes
+        keys["delete"] = front.deletes
+    return keys
 
 
 def op_label(message: Any) -> str:

@@ -50,7 +50,7 @@ from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
-from dynamo_ray.server.client_metrics import ClientMetrics
+from dynamo_ray.server.client_metrics import ClientMetrics, fast_path_keys
 from dynamo_ray.server.coordinator_fast_path import ClientFrames, fast_path_for
 from dynamo_ray.server.effects import EffectRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
@@ -90,7 +90,7 @@ class CoordinatorServer(Member):
         self.answers = ClientMetrics()
         self.leaving = False
         self.redis: RedisPort | None = None
-        self.nodes_support_redis = self._nodes_watch = False
+        self.nodes_support_redis = self._nodes_watch = self.allows_absolute_ttl = False
         self._fast_path = fast_path_for(self)
         self._check_level()
 
@@ -195,9 +195,7 @@ class CoordinatorServer(Member):
             answer(TOO_OLD)
         elif later and levels.is_missing(Level(later)):
             answer(NEEDS_UPGRADE)
-        elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not levels.all_support(
-            Level.ENDS
-        ):
+        elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not self.allows_absolute_ttl:
             answer(NO_KEEP_EXPIRY)
         else:
             runner = self.exact if is_exact else self.ordinary
@@ -300,6 +298,9 @@ class CoordinatorServer(Member):
         return {
             **super().metrics(),
             **self.answers.metrics(self._fast_path),
+            "dynamo_fast_path_operations_total": [
+                [*row] for row in fast_path_keys(self._fast_path).items()
+            ],
             **(self.redis.server.metrics() if self.redis else {}),
             "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
@@ -310,10 +311,11 @@ class CoordinatorServer(Member):
     def _check_level(self) -> None:
         self.nodes_support_redis = self._features.nodes_support(Level.REDIS)
         self._nodes_watch = self._features.nodes_support(Level.MORE_EXACT)
-        has_level = self._features.nodes_support(Level.QUORUM_READS)
-        if has_level != self.exact_requests.has_quorum_reads:
+        features = self._features
+        levels = features.nodes_support(Level.QUORUM_READS), features.all_support(Level.ENDS)
+        if levels != (self.exact_requests.has_quorum_reads, self.allows_absolute_ttl):
             self._reset_fast_path()
-            self.exact_requests.has_quorum_reads = has_level
+            self.exact_requests.has_quorum_reads, self.allows_absolute_ttl = levels
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:

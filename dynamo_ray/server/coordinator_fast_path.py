@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from dynamo_ray import runtime
+from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
 from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
-from dynamo_ray.core.coordination.routing import Route
+from dynamo_ray.core.coordination.routing import Route, stand_ins_of
 from dynamo_ray.core.coordination.takeover import (
     Allowance,
     FastPathRequest,
@@ -54,8 +55,6 @@ Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
-# What the fast path may serve on a route. The values must match `Route` in native/front.h.
-GETS, SLOPPY, ALL = 0, 1, 2
 
 
 class CoordinatorFastPath:
@@ -68,10 +67,16 @@ class CoordinatorFastPath:
         self._has_routes = False
         self._is_draining = False
         compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
+        compiled.recent_ms = RECENT_MS
 
     @property
     def in_flight(self) -> int:
         return int(self._compiled.in_flight)
+
+    @property
+    def deletes(self) -> int:
+        """The number of deletes among the keys that `stats` counts as puts."""
+        return int(self._compiled.deletes)
 
     def stats(self) -> tuple[Any, ...]:
         """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
@@ -245,6 +250,7 @@ class CoordinatorFastPath:
         if self._compiled.in_flight:
             self._compiled.hand_over_late(now, self._server.settings.times.tick_s)
             self.end()
+        self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
         speculation = self._server.coordinator.speculation
         for index, count, took_s in self._compiled.mint_latencies():
             speculation.on_latencies(self._nodes[index], count, took_s)
@@ -273,6 +279,7 @@ class CoordinatorFastPath:
         has_exact = server.exact_requests.has_quorum_reads
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
+        compiled.allows_absolute_ttl = server.allows_absolute_ttl
         self._has_routes = True
 
     def _connect(self, index: int) -> None:
@@ -281,16 +288,13 @@ class CoordinatorFastPath:
         link = None if connection is None else connection.link
         self._compiled.connect(index, connection, start_s, late_s, link)
 
-    def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
-        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
-
-        The mode tells the C code which kinds of requests it may serve on this route.
-        """
-        owners = tuple(self._indexes[one] for one in route.healthy_owners if one in self._indexes)
-        if len(owners) == len(route.owners):
-            return epoch, owners, ALL
-        # An owner is down. If a stand-in is available, puts need the slow path to write to it.
-        return epoch, owners, GETS if route.healthy_spares else SLOPPY
+    def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
+        """Encode a route for `set_routes` (native/front_peers.c)."""
+        stand_ins = stand_ins_of(route)
+        nodes = (*route.healthy_owners, *stand_ins)
+        if not all(node in self._indexes for node in nodes):
+            return epoch, (), b""  # a new node has no connection yet, so use the slow path
+        return epoch, tuple(self._indexes[node] for node in nodes), b"".join(stand_ins.values())
 
 
 class ClientFrames:

@@ -57,14 +57,17 @@ class NodeMetrics:
 
     def metrics(self) -> dict[str, Rows]:
         took = dict(self._latencies)
-        for kind, row in zip(
-            FAST, self._compiled.latencies() if self._compiled else (), strict=False
-        ):
-            took[kind] = took.get(kind, Histogram()) + Histogram(*row)
+        rows = self._compiled.latencies() if self._compiled else [()] * len(FAST)
+        fast = {kind: Histogram(*row) for kind, row in zip(FAST, rows, strict=True)}
+        for kind, one in fast.items():
+            took[kind] = took.get(kind, Histogram()) + one
         refused = dict.fromkeys(_BASE_CODES, 0) | self._refused
         return {
             "dynamo_node_request_seconds": [
                 [kind, one.to_row()] for kind, one in took.items() if one.count
+            ],
+            "dynamo_node_fast_path_requests_total": [
+                [kind, one.count] for kind, one in fast.items()
             ],
             "dynamo_node_refused_total": [
                 [Code(code).name.lower(), count] for code, count in refused.items()

@@ -18,6 +18,7 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.messages import Mint, Persist
 from dynamo_ray.core.node.node import Node, Out
 from dynamo_ray.core.replica import replica as replicas
+from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.native import compiled_node
 from dynamo_ray.server import coordinator as coordinators
 from dynamo_ray.server import feature_levels, snapshots
@@ -156,7 +157,7 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
         def _append_watched(self, append: Any, frame: bytes) -> bool:
             host, changes = _current_node(cluster), self._compiled.path.changes
             host.witness.record_leased_mints(changes)
-            record = Persist(0, changes.partitions, changes.keys, changes.after, ())
+            record = fast_record(0, changes)
             rows = host.witness.on_submit([record])
             if not append(frame):
                 host.witness.on_append_failed(not host.computer.disk.truncate_fails)

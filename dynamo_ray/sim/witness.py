@@ -15,7 +15,7 @@ from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Min
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.replica.fast_path import FastChanges
-from dynamo_ray.core.versions.clock import clock
+from dynamo_ray.core.versions.clock import EMPTY, clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.repeats import is_mark
 from dynamo_ray.core.versions.version import State, Version, encode
@@ -189,7 +189,7 @@ class Witness:
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
-        minted = [row for row in rows if _has_version_of(row[2], prefix)]
+        minted = [row for row in rows if _has_minted(prefix, *row[1:])]
         # A lease handles the chunk's requests in order, until one needs the slow path.
         for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
@@ -400,7 +400,8 @@ def _has_shrunk(before: bytes, after: bytes | None) -> bool:
     return after is None or not has_seen(after, before)
 
 
-def _has_version_of(state: bytes | None, prefix: bytes) -> bool:
-    """Return whether the incarnation with this writer prefix minted a version in `state`."""
-    versions = decode(state).versions if state else ()
-    return any(version.dot.writer.startswith(prefix) for version in versions)
+def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
+    """Return whether a change added a version by the incarnation with this writer prefix."""
+    seen = decode(before).clock if before else EMPTY
+    dots = [version.dot for version in decode(after).versions] if after else []
+    return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

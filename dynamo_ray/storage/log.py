@@ -159,7 +159,10 @@ class Log:
         packed = self._encode_native(records)
         if packed is not None:
             return self._put(packed, 1)
-        columns = Columns(records.partitions, records.keys, records.states, records.hints)
+        # The fast path's columns are not lists, and lack methods that the encoder needs.
+        columns = Columns(
+            list(records.partitions), list(records.keys), list(records.states), list(records.hints)
+        )
         kind = DELTAS if any(map(is_delta, columns.states)) else BATCH
         if len(columns.partitions) == 1:
             return self._write(iter([(columns.partitions, encode_columns(columns))]), kind)
@@ -262,12 +265,13 @@ class Log:
         return self._put(b"".join(frames), len(frames))
 
     def _encode_native(self, records: Records) -> bytes | None:
-        if self._native is None or (records.hints and any(records.hints)):
+        if self._native is None:
             return None
         encoded: bytes | None = self._native.record_frame(
             records.partitions,
             records.keys,
             records.states,
+            records.hints,
             self._seed,
             self._number,
             self._size,

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.coordination.minted_keys import MintedKeys
 from dynamo_ray.core.messages.messages import (
     Code,
     Effect,
@@ -24,6 +23,7 @@ from dynamo_ray.core.messages.messages import (
     Send,
 )
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.replica.unpersisted import COMBINE_BYTES
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.deltas import apply_record, is_delta
@@ -194,25 +194,19 @@ def test_put_over_sibling_count_is_refused_unless_it_replaces_some() -> None:
 
 
 def test_siblings_added_by_one_message_are_persisted_together() -> None:
-    """Otherwise, n new siblings would log n states, each containing all earlier siblings."""
-    node, other, third = replica(), replica(B), replica(C)
+    """Otherwise, n new siblings would queue n large states, each with all earlier siblings."""
+    node, other = replica(), replica(B)
     put(node, b"k", b"0", CONCURRENT, b"0")
     ids = [bytes([i]) * 16 for i in range(1, 6)]
     contexts = [CONCURRENT, CONCURRENT, None, CONCURRENT, CONCURRENT]
-    batch = Mint([b"k"] * 5, [OWNED] * 5, [b"v"] * 5, contexts, ids, [0] * 5)
+    batch = Mint([b"k"] * 5, [OWNED] * 5, [bytes(COMBINE_BYTES)] * 5, contexts, ids, [0] * 5)
     persist, reply = node.on_mint("co", batch, NOW)
     assert [len(shown(state)) for state in reply.message.states] == [1] * 5
     assert [len(shown(state)) for state in persist.states] == [3, 3]
     assert persist.keys == [b"k", b"k"] and persist.states[1] == node.maps[OWNED][b"k"]
     assert all(reply.message.contexts)
-    minted_keys = MintedKeys(batch)
-    minted_keys.on_minted(reply.message, 1, False)
-    merge = minted_keys.merge_for(None)
-    assert [len(shown(state)) for state in merge.states] == [2, 1, 2]
-    other.on_merge("co", merge)
-    # Coordinators of the first releases forward each minted state unchanged.
-    third.on_merge("co", Merge(batch.keys, batch.partitions, reply.message.states))
-    assert other.maps == third.maps == node.maps
+    persist, _ = other.on_merge("co", Merge(batch.keys, batch.partitions, reply.message.states))
+    assert other.maps == node.maps and len(persist.keys) == 2
     assert all(other.puts.get(put_id) == node.puts.get(put_id) for put_id in ids)
     put_ids = node.puts.all()
     node.on_append_failed()

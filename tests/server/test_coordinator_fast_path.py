@@ -291,10 +291,20 @@ def play(seed: int, clock: Clock, with_fast_path: bool, plain: float, faults: fl
     return cluster
 
 
+class Expiries(list[int]):
+    """Deadlines in ms, which are equal if they differ by rounding.
+
+    A handover replays simultaneous replies 0.1 µs apart, which can round a deadline down.
+    """
+
+    def __eq__(self, other: Any) -> bool:
+        return list(self) == pytest.approx(list(other), abs=1)
+
+
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
     answers = sorted(cluster.answers, key=lambda one: one[0])
     # Later deadlines depend on node latencies, which the fast path reports only at each tick.
-    expiries = sorted(cluster.expiries[:20])
+    expiries = Expiries(sorted(cluster.expiries[:20]))
     return (
         answers,
         sorted(cluster.said),

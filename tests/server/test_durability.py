@@ -19,9 +19,10 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import module
 from dynamo_ray.server import node as node_module
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node import INLINE_BYTES, NodeServer
 from dynamo_ray.storage import disk as disk_module
 from dynamo_ray.storage.errors import SyncFailedError
+from tests.core.test_node import new_keys
 from tests.server.load import Load
 from tests.server.loopback import Loopback, is_in_thread, rest, run, until
 
@@ -480,10 +481,9 @@ def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> Non
             await (await cluster.connect()).put("key", b"x")
             _count(node, in_threads)
             asking: Any = SimpleNamespace(reply_frames=replies.append, reply_now=replies.append)
+            size = INLINE_BYTES // 105
             for rows, is_large in ((100, False), (110, True)):
-                changes = Changes()
-                for row in range(rows):
-                    changes.add(0, b"%d" % row, None, bytes(10_000), b"")
+                changes = new_keys(0, {b"%d" % row: bytes(size) for row in range(rows)})
                 node.on_fast_path(asking, FastResults(b"", [], b"answer", [1], changes))
                 assert bool(replies) is not is_large
                 await until(lambda: replies)

@@ -27,9 +27,12 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA, STATE, is_delta
 from dynamo_ray.core.versions.version import clock_of, is_simple
 from dynamo_ray.native import ENVIRONMENT, CompiledHasher, compiled_node, module, new_map
+from dynamo_ray.server.node_storage import size_of
 from dynamo_ray.storage.codec import Columns, encode_columns
-from dynamo_ray.storage.frames import BATCH, DELTAS
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.frames import BATCH, DELTAS, StoreId
 from dynamo_ray.storage.frames import frame as frame_of_log
+from dynamo_ray.storage.log import PACKED_BYTES_MAX, Log
 from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
 from tests.core.histories import placement
 from tests.server.loopback import Loopback, run
@@ -79,7 +82,8 @@ class Served:
     def records(self) -> tuple[Any, ...]:
         """Return the node's in-memory data and its log, for comparison with another node."""
         puts, lives = self.replica.puts.generations, self.replica.lives
-        return self.maps, puts, lives.ended, lives.last, self.replica.queue.held, self.log
+        hints = vars(self.replica.hints), self.replica.kept
+        return self.maps, puts, lives.ended, lives.last, self.replica.queue.held, hints, self.log
 
     def _take(self, frame: bytes) -> bool:
         assert self.fast_path.begin(self.ring, NOW_MS, WALL_MS)
@@ -95,16 +99,17 @@ class Served:
             self._perform(self.node.on_fast_path((None, 0), done))
         else:
             self._log(record)
-            assert done[-1] is not None and done[-1].size == Changes.of(done[-1]).size
+            assert done[-1] is not None and done[-1].size == size_of(record)
             assert done[-1].growth == Changes.of(done[-1]).growth
-            columns = Columns(list(record.partitions), list(record.keys), list(record.states), ())
-            assert log_frame(*record_columns(record)) == log_frame(*columns[:3]) != b""
+            columns = record_columns(record)
+            assert log_frame(*columns) == python_frame(Columns(*map(list, columns)))
             self._out.append(self.node.on_logged(done, record))
             self.logged_first += 1
         return bool(is_taken)
 
     def _log(self, record: Persist) -> None:
-        self.log.append((record.partitions, record.keys, record.states, list(record.hints)))
+        hints = list(record.hints) if any(record.hints) else []  # both are encoded alike
+        self.log.append((record.partitions, record.keys, record.states, hints))
 
     def _general(self, call: int, message: Any, expires_ms: int, epoch: bytes) -> None:
         to = None, call
@@ -125,8 +130,14 @@ class Served:
 
 
 def record_columns(record: Persist) -> tuple[Any, ...]:
-    """Return a record's partitions, keys and states without converting them to lists."""
-    return record.partitions, record.keys, record.states
+    """Return a record's columns without converting them to lists."""
+    return record.partitions, record.keys, record.states, record.hints
+
+
+def python_frame(columns: Columns, place: tuple[int, ...] = (5, 6, 72, 7)) -> bytes:
+    """Return the log frame that the Python code builds for the columns."""
+    kind = DELTAS if any(map(is_delta, columns.states)) else BATCH
+    return frame_of_log(*place, sorted(set(columns.partitions)), encode_columns(columns), kind)
 
 
 def log_frame(*columns: Any) -> bytes:
@@ -570,11 +581,13 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
         states = [
             rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
         ]
-        kind = DELTAS if any(map(is_delta, states)) else BATCH
+        share = rng.choice((0, 0.5, 1))
+        hints = [rng.randbytes(rng.choice((8, 16))) * (rng.random() < share) for _ in range(rows)]
+        columns = Columns(partitions, keys, states, rng.choice((hints, hints, ())))
         place = rng.randrange(2**32), rng.randrange(2**40), 72, rng.randrange(2**50)
-        payload = encode_columns(Columns(partitions, keys, states, ()))
-        general = frame_of_log(*place, sorted(set(partitions)), payload, kind)
-        assert module().record_frame(partitions, keys, states, *place, 1 << 20) == general
+        assert module().record_frame(*columns, *place, 1 << 20) == python_frame(columns, place)
+    for hints in ([b"12345678"] * 2, [None]):
+        assert module().record_frame([1], [b"key"], [b"state"], hints, 0, 0, 0, 0, 10**6) is None
     for invalid in (
         ([70_000], [b"key"], [b"state"]),
         ([1], [b"key", b"more"], [b"state"]),
@@ -583,15 +596,27 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
         ([1], [b"key"], [bytes(10**6)]),
         ([], [], []),
     ):
-        assert module().record_frame(*invalid, 0, 0, 0, 0, 10**6) is None
+        assert module().record_frame(*invalid, (), 0, 0, 0, 0, 10**6) is None
+
+
+@compiled
+def test_log_takes_the_fast_paths_columns_that_python_must_encode(tmp_path: Path) -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    mint = mint_of(keys, partitions, bytes(PACKED_BYTES_MAX // 2))
+    assert node.fast_path.take(frame_of(1, mint)[HEADER_BYTES:])
+    disk, owner = RealDisk(tmp_path), StoreId(bytes(16), NODES[0])
+    log = Log(disk, owner, 0, 0, segments=[], on_segment=lambda number: None)
+    assert log.append(node.node.fast_log_record(node.fast_path.end())) == 1
+    assert log.held > PACKED_BYTES_MAX
 
 
 @compiled
 def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
     compiled = module().Node
     with pytest.raises(TypeError, match="tables"):
-        compiled([new_map(), {}], FastResults)
-    node = compiled([new_map(), new_map()], FastResults)
+        compiled([new_map(), {}], FastResults, 0, 0, 0, 0)
+    node = compiled([new_map(), new_map()], FastResults, 0, 0, 0, 0)
     for early in (node.end, lambda: node.take(b"")):
         with pytest.raises(RuntimeError, match="begin"):
             early()
@@ -607,13 +632,11 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
 
 @compiled
 def test_undone_fast_path_request_leaks_no_memory() -> None:
-    """The request is undone at its second key, which has siblings."""
-    node, other = Served(with_fast_path=True), Served(NODES[1])
+    """The request is undone at its second key, whose life has ended."""
+    node = Served(with_fast_path=True)
     keys, partitions = of_one_route(2)
-    other.ask(frame_of(1, mint_of(keys, partitions, b"other")))
-    held = other.maps[partitions[1]][keys[1]]
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
-    node.ask(frame_of(3, Merge(keys[1:], partitions[1:], [held])))
+    node.replica.lives.ended.add(keys[1])
     payloads = [
         frame_of(5, mint_of(keys, partitions, bytes(1000 + i)))[HEADER_BYTES:] for i in range(300)
     ]

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray import __version__
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
@@ -122,7 +123,7 @@ def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
                 assert all(one >= 0 for one in numbers)
             assert name.endswith("_total") == (family.kind == COUNTER)
         (built,) = metrics["dynamo_build_info"]
-        assert built[0].count(".") == 2 and built[-1] == 1
+        assert built[0] == __version__ and built[-1] == 1
         (busy,), (starved,) = (
             metrics[f"dynamo_loop_{what}_seconds_total"][0] for what in ("busy", "starved")
         )

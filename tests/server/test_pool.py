@@ -15,6 +15,7 @@ from dynamo_ray.client.channels import Channels
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving, with_leave_records
 from dynamo_ray.core.settings import settings_from
+from dynamo_ray.native import ENVIRONMENT
 from tests.server.load import Load
 from tests.server.loopback import Loopback, run, until
 
@@ -126,8 +127,11 @@ def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
     run(story())
 
 
-def test_stopping_coordinator_waits_no_longer_than_its_timeout(tmp_path: Path) -> None:
+def test_stopping_coordinator_waits_no_longer_than_its_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The interrupted put is retried at another coordinator with its put id and applied once."""
+    monkeypatch.setenv(ENVIRONMENT, "0")  # so that the test can drop the replies of the nodes
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

@@ -16,8 +16,8 @@ from dynamo_ray.core.messages.messages import (
     PutOutcome,
 )
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.core.versions.merge import merge, merge_all
-from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.mint import stored_put_id
 from dynamo_ray.core.versions.repeats import mark_of, with_mark
 
 READ_ONLY_TEXT = "the nodes refuse writes because their disks are full or failing; check the disks"
@@ -75,8 +75,7 @@ class MintedKeys:
         for row in self.live:
             if late_context := late_contexts[row]:
                 contexts[row] = merge(contexts[row] or late_context, late_context)
-        late_states = _merged_siblings(self._mint, minted.states)
-        for key, late in zip(self._mint.keys, late_states, strict=True):
+        for key, late in zip(self._mint.keys, minted.states, strict=True):
             if late and key in at:
                 states[at[key]] = merge(states[at[key]], late)
         if states == self._merge.states:
@@ -99,7 +98,6 @@ class MintedKeys:
 
     def _merge_of(self, states: Sequence[bytes | None]) -> Merge:
         keys, partitions = self._mint.keys, self._mint.partitions
-        states = _merged_siblings(self._mint, states)
         if all(states):
             return Merge(keys, partitions, cast("Sequence[bytes]", states))
         rows = [row for row, state in enumerate(states) if state]
@@ -113,24 +111,6 @@ class MintedKeys:
 def _marks(mint: Mint) -> list[Dot]:
     rows = zip(mint.put_ids, mint.values, mint.contexts, mint.ttls_ms, strict=True)
     return [mark_of(row[0], stored_put_id(*row)) for row in rows]
-
-
-def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[bytes | None]:
-    # Combine the deltas of puts that add siblings to the same key into one state.
-    if mint.contexts.count(CONCURRENT) < 2:
-        return states
-    merged, added = list(states), dict[int, list[bytes]]()
-    last: dict[bytes, int] = {}
-    for row in reversed(range(len(states))):
-        key, state = mint.keys[row], states[row]
-        if mint.contexts[row] != CONCURRENT:
-            last.pop(key, None)
-        elif state:
-            added.setdefault(last.setdefault(key, row), []).append(state)
-            merged[row] = None
-    for row, deltas in added.items():
-        merged[row] = merge_all(deltas)
-    return merged
 
 
 def _failure(row: int, code: int, w: int) -> Failure:

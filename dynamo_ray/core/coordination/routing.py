@@ -91,3 +91,10 @@ class StandIns:
         taken = {places[node] for node in others}
         zones = {zone for zone, _ in taken}
         return min(free, key=lambda node: (places[node][0] in zones, places[node] in taken))
+
+
+def stand_ins_of(route: Route) -> dict[NodeId, NodeId]:
+    """Return {stand-in: suspected owner}, as a put chooses them if a healthy owner mints it."""
+    stand_ins = StandIns(route)
+    chosen = [(stand_ins.next_for(one), one) for one in route.owners if one in route.suspected]
+    return {node: owner for node, owner in chosen if node is not None}

@@ -34,6 +34,12 @@ _OF_COORDINATORS = (
         ("op", "outcome"),
     ),
     Family(
+        "dynamo_fast_path_operations_total",
+        COUNTER,
+        "Those of the answers to clients that the fast path gave, counted per key",
+        ("op",),
+    ),
+    Family(
         "dynamo_request_seconds",
         HISTOGRAM,
         "Latency of client requests at the coordinator, for one or many keys",
@@ -78,6 +84,12 @@ _OF_NODES = (
         "Latency of requests at a storage node. Kinds: mint and merge (puts), fetch (gets, also "
         "of exact keys), range (key listings), operate and vote (consensus on exact keys), "
         "delivery (copies that must be fsynced), upkeep (all others)",
+        ("kind",),
+    ),
+    Family(
+        "dynamo_node_fast_path_requests_total",
+        COUNTER,
+        "Requests that a storage node served on the fast path. Kinds: mint, merge, fetch",
         ("kind",),
     ),
     Family(

@@ -68,7 +68,7 @@ from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.receive import UNKNOWN_MOVE, Grant, Receiver
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
-from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
@@ -284,7 +284,7 @@ class Node:
         """Whether the fast path may append its changes to the log itself, and then reply."""
         if self._waiting or self._answers_after_fsync:
             return False
-        return self._appended >= self.replica.queue.last and not self.replica.hints.of_key
+        return self._appended >= self.replica.queue.last
 
     def on_lease_ended(self) -> None:
         self._is_quiet = False
@@ -314,7 +314,7 @@ class Node:
         changes, queue = done.changes, self.replica.queue
         if changes is None or not self.may_log_at_once:
             return None
-        return Persist(queue.next, changes.partitions, changes.keys, changes.after, ())
+        return fast_record(queue.next, changes)
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
         """Record that the writes of the fast-path batch `done` were appended to the log.

@@ -1,6 +1,6 @@
 """Types for the results that the fast path in C (native/node.c) returns for a batch of requests.
 
-The fast path handles fetches, and mints and merges that overwrite a key's only version. It gives
+The fast path handles fetches, mints and merges, unless they involve a retry or a limit. It gives
 the same results as the Python code in replica/replica.py, which handles all other requests.
 """
 
@@ -9,9 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from dynamo_ray.core.messages.messages import Persist
+
 
 class FastChanges(Protocol):
-    """The fast path's changes to keys, as parallel sequences with one item per change."""
+    """The fast path's changes to keys, as parallel sequences with one item per change.
+
+    The first five are those of `Changes`. `records` and `hints` are the columns of the log record.
+    """
 
     @property
     def partitions(self) -> Sequence[int]: ...
@@ -23,12 +28,25 @@ class FastChanges(Protocol):
     def after(self) -> Sequence[bytes | None]: ...
     @property
     def owners(self) -> Sequence[bytes]: ...
+    @property
+    def records(self) -> Sequence[bytes | None]: ...
+    @property
+    def hints(self) -> Sequence[bytes]: ...
+
+    @property
+    def hinted(self) -> Sequence[tuple[bytes, bytes, int, int]]:
+        """The arguments of `Hints.add` for each hinted copy. Only `Hints.of_key` has them yet."""
 
     @property
     def growth(self) -> int: ...
 
     @property
     def size(self) -> int: ...
+
+
+def fast_record(position: int, changes: FastChanges) -> Persist:
+    """Return the log record of the fast path's changes, whose columns stay in C buffers."""
+    return Persist(position, changes.partitions, changes.keys, changes.records, changes.hints)
 
 
 class FastResults(NamedTuple):

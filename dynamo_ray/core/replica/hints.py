@@ -47,8 +47,13 @@ class Hints:
     def owners(self) -> list[bytes]:
         return sorted(owner for owner, keys in self._for_owner.items() if keys)
 
+    @property
+    def room(self) -> int:
+        """The number of bytes that are left for hinted copies."""
+        return self._bytes_max - self._bytes
+
     def has_room(self, size: int) -> bool:
-        return self._bytes + size <= self._bytes_max
+        return size <= self.room
 
     def add(self, owner: bytes, key: bytes, partition: int, size: int) -> None:
         kept = self.of_key.get(key, b"")

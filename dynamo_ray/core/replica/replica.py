@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.messages import (
     Reply,
     Send,
 )
-from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.key_index import KeyIndex
@@ -156,19 +156,25 @@ class Replica:
         return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 
     def on_fast_path(self, to: Any, done: FastResults) -> list[Effect]:
-        self.puts.enforce_limit()
         effects: list[Effect] = []
-        if done.changes is not None:
-            record = self.record(Changes.of(done.changes))
+        if (changed := done.changes) is not None:
+            self._on_fast_changes(changed)
+            record = fast_record(self.queue.add(Changes.of(changed)), changed)
             effects += [record, Reply(to, Frames(done.writes, done.write_calls), record.position)]
         if done.reads:
             effects += self._send_reads(to, done)
         return effects
 
     def on_logged(self, changed: FastChanges, position: int) -> None:
+        self._on_fast_changes(changed)
+        self.queue.on_fast_logged(position, changed.growth)
+
+    def _on_fast_changes(self, changed: FastChanges) -> None:
         self.puts.enforce_limit()
         self._mark(changed.partitions, changed.keys)
-        self.queue.on_fast_logged(position, changed.growth)
+        for owner, key, partition, size in changed.hinted:
+            self.kept += self.hints.partition_of(owner, key) is None
+            self.hints.add(owner, key, partition, size)
 
     def on_placement(self, placement: Placement) -> None:
         """Update the owned partitions and the hints for a new ring. No data is deleted here."""
@@ -380,10 +386,13 @@ class Replica:
         for i in rows:
             key, partition = message.keys[i], message.partitions[i]
             state = self.maps[partition][key]
-            if self.hints.partition_of(owner, key) is None:
+            is_new = self.hints.partition_of(owner, key) is None
+            has_changed = changes.has_merged(key)
+            if is_new and not has_changed:  # otherwise the record of that change gets the hint
                 changes.add(partition, key, state, state, self.hints.of(key))
-                self.kept += 1
-            self.hints.add(owner, key, partition, len(state))
+            if is_new or has_changed:
+                self.hints.add(owner, key, partition, len(state))
+            self.kept += is_new
 
     def _persist(
         self,

@@ -16,6 +16,10 @@ from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.core.versions.deltas import as_delta
 from dynamo_ray.core.versions.merge import merge_all, replaced
 
+# Siblings that one message adds to a larger state are combined into one change. Otherwise the queue
+# would hold a copy of that state for each of them.
+COMBINE_BYTES = 16 * 1024
+
 
 class Changes:
     """The changes that one message made to keys, as parallel lists with one item per change.
@@ -76,7 +80,8 @@ class Changes:
         logged instead of `after`. `keeps_all` is True if the change removed no version.
         """
         row = self._last_row.get(key, -1)
-        if row >= 0 and keeps_all and self.after[row] == before:
+        is_large = len(before or b"") > COMBINE_BYTES
+        if row >= 0 and keeps_all and is_large and self.after[row] == before:
             self.after[row] = after
             if delta is not None and row in self.deltas:
                 self.deltas[row].append(delta)
@@ -87,6 +92,9 @@ class Changes:
         self.add(partition, key, before, after, owners)
         if delta is not None:
             self.deltas[row] = [delta]
+
+    def has_merged(self, key: bytes) -> bool:
+        return key in self._last_row
 
     @property
     def records(self) -> Sequence[bytes | None]:
@@ -100,10 +108,6 @@ class Changes:
     @property
     def growth(self) -> int:
         return growth_of(self.keys, self.before, self.after)
-
-    @property
-    def size(self) -> int:
-        return sum(map(len, filter(None, self.after)))
 
     def latest_first(self) -> Iterator[tuple[int, bytes, bytes | None, bytes]]:
         """Yield (partition, key, old state, old hints) for each change, newest first."""

@@ -1,0 +1,103 @@
+/* Signs and verifies context tokens, as core/versions/context.py does. A token is a seal, which
+ * consists of a header and a MAC, followed by a clock. */
+#include "front.h"
+
+enum { MAC_AT = 2, MAC_SIZE = SEAL_SIZE - MAC_AT };
+
+/* The parts of a MAC's input that are not stored anywhere else. */
+typedef struct {
+    uint8_t key_size[4], clock_head[CLOCK_AT];
+} Scratch;
+
+static Message signed_message(Scratch *scratch, Slice key, Slice clock_head, Slice clock_rest) {
+    write_u32(scratch->key_size, (uint32_t)key.size);
+    return (Message){{{scratch->key_size, sizeof scratch->key_size}, key, clock_head, clock_rest}};
+}
+
+/* ---- signing */
+
+/* Write the head of a state's clock, and return the rest of that clock. `state` may be absent. */
+static Slice split_clock(uint8_t head[CLOCK_AT], Slice state) {
+    memcpy(head, EMPTY_CLOCK, CLOCK_AT);
+    if (state.ptr == NULL) return (Slice){EMPTY_CLOCK, 0};
+    memcpy(head, state.ptr, VERSIONS_AT);
+    return (Slice){state.ptr + CLOCK_AT, clock_end(state.ptr, state.size) - CLOCK_AT};
+}
+
+bool seal_rows(Front *front, const Pending *req) {
+    clear_buffer(&front->seals);
+    uint8_t *seal = reserve_or_raise(&front->seals, req->count * SEAL_SIZE);
+    for (size_t first = 0; seal != NULL && first < req->count; first += HASH_LANES) {
+        size_t count = Py_MIN(req->count - first, HASH_LANES);
+        Scratch scratch[HASH_LANES];
+        Message messages[HASH_LANES];
+        uint8_t macs[HASH_LANES][MAC_SIZE];
+        for (size_t i = 0; i < count; i++) {
+            const Row *row = &req->rows[first + i];
+            Slice head = {scratch[i].clock_head, CLOCK_AT};
+            Slice rest = split_clock(scratch[i].clock_head, row->value);
+            messages[i] = signed_message(&scratch[i], row->key, head, rest);
+        }
+        blake2b_16_each(macs, &front->mac, messages, count);
+        for (size_t i = 0; i < count; i++, seal += SEAL_SIZE) {
+            memcpy(seal, front->seal_head, MAC_AT);
+            memcpy(seal + MAC_AT, macs[i], MAC_SIZE);
+        }
+    }
+    return seal != NULL;
+}
+
+size_t token_size(Slice state) { return SEAL_SIZE + clock_end(state.ptr, state.size); }
+
+void write_token(uint8_t *token, const uint8_t *seal, Slice state) {
+    memcpy(token, seal, SEAL_SIZE);
+    Slice rest = split_clock(token + SEAL_SIZE, state);
+    memcpy(token + SEAL_SIZE + CLOCK_AT, rest.ptr, rest.size);
+}
+
+/* ---- verifying */
+
+Slice clock_in(Slice token) {
+    if (token.ptr == NULL) return token;
+    if (token.size == 0) return (Slice){EMPTY_CLOCK, CLOCK_AT}; /* CONCURRENT */
+    return (Slice){token.ptr + SEAL_SIZE, token.size - SEAL_SIZE};
+}
+
+/* Compare two MACs in constant time, which tells a forger nothing about where they differ. */
+static bool is_same_mac(const uint8_t *a, const uint8_t *b) {
+    volatile uint8_t difference = 0; /* volatile, so that the compiler adds no early exit */
+    for (size_t i = 0; i < MAC_SIZE; i++) difference |= a[i] ^ b[i];
+    return difference == 0;
+}
+
+/* Verify the tokens of up to HASH_LANES rows. */
+static bool are_sealed(const Front *front, const Row *const *rows, size_t count) {
+    Scratch scratch[HASH_LANES];
+    Message messages[HASH_LANES];
+    uint8_t macs[HASH_LANES][MAC_SIZE];
+    bool are_valid = true;
+    if (count == 0) return true;
+    for (size_t i = 0; i < count; i++)
+        messages[i] =
+            signed_message(&scratch[i], rows[i]->key, clock_in(rows[i]->context), (Slice){NULL, 0});
+    blake2b_16_each(macs, &front->mac, messages, count);
+    for (size_t i = 0; i < count; i++)
+        are_valid &= is_same_mac(macs[i], rows[i]->context.ptr + MAC_AT);
+    return are_valid;
+}
+
+bool has_valid_contexts(const Front *front, const ClientRequest *request) {
+    const Row *waiting[HASH_LANES] = {NULL};
+    size_t count = 0;
+    bool are_valid = true;
+    for (const Row *row = request->rows; row < request->rows + request->count; row++) {
+        Slice token = row->context;
+        if (token.size == 0) continue;
+        if (token.size <= SEAL_SIZE || memcmp(token.ptr, front->seal_head, MAC_AT)) return false;
+        waiting[count++] = row;
+        if (count < HASH_LANES) continue;
+        are_valid &= are_sealed(front, waiting, count);
+        count = 0;
+    }
+    return are_sealed(front, waiting, count) && are_valid;
+}
