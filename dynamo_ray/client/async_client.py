@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.client.crdt.change_queue import ChangeQueue
 from dynamo_ray.client.crdt.guard import OpenedKeys, check_plain
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.client.direct import DirectCalls
@@ -82,6 +83,7 @@ class AsyncClient:
         self._in_flight = _InFlight()
         self._resolver = resolver
         self._opened = OpenedKeys()
+        self._changes = ChangeQueue()
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
@@ -422,9 +424,15 @@ class AsyncClient:
     async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
         await self._write(put_row(key, None, context, None), self._options(self._put_options))
 
-    def _time_budget(self) -> TimeBudget:
-        """Return the time limit for a call that consists of several requests."""
-        return TimeBudget.of(self._shared.traffic.overall_s(self._get_options.timeout_s))
+    def _change_terms(self) -> tuple[Hashable, float | None, float]:
+        """Return what a change of a shared value must have in common with others to join them.
+
+        Also return its overall time limit, if any, and how long it may wait for its turn.
+        """
+        traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
+        overall_s = traffic.overall_s(timeout_s)
+        options = self._shared, reads, self._put_options.request, overall_s is None
+        return options, overall_s, traffic.patience_s(timeout_s)
 
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
         """Acquire the lock under which this process reads and then writes `key`."""

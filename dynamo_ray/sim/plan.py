@@ -95,6 +95,8 @@ class Plan:
     shared_clients: int = 0
     shared_kinds: tuple[str, ...] = ("set",)
     """The type of each shared value: set, dict or flag. Most calls use the first."""
+    burst_share: float = 0.0
+    """How often a client of shared values makes several calls at once, which it can combine."""
     siblings: int = Limits().siblings
     fold_period: int = policy.FOLD_PERIOD
     small_bytes: int = policy.SMALL_BYTES
@@ -199,6 +201,7 @@ def draw_shared_plan(world: World) -> Plan:
         siblings=rng.choice((3, 6, Limits().siblings)),
         fold_period=rng.choice((3, 7, policy.FOLD_PERIOD)),
         small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
+        burst_share=rng.choice((0.0, 0.2, 0.4)),
         faults=plan.faults | {"point"},
     )
 

@@ -7,28 +7,32 @@ ordinary keys, so all checkers of sim/checkers.py apply to them too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.crdt.change_queue import ChangeQueue, QueuedChange
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.rows import Key, Row
+from dynamo_ray.core.crdt.entries import Edit
 from dynamo_ray.core.crdt.header import BODY_AT
+from dynamo_ray.core.crdt.value import Entry
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, WrongTypeError
 from dynamo_ray.sim.checkers import Verdict
 from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.shared_checks import check_shared
-from dynamo_ray.sim.shared_history import Assigned, Call, Fact, Put
+from dynamo_ray.sim.shared_history import Assigned, Call, Fact, Put, lasting_additions
 
 if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import SimCluster
 
 FIRST_NUMBER = 1_000_000  # above those of the other writes of ordinary keys
 TASKS = 2  # concurrent calls in each process
+BURST_CALLS = 3, 6
 POPULAR = (-1, -2)  # items that are added again and again; all others are added once
 FIELDS = ("a", "b")
 BACK_OFF_S = 0.3
@@ -38,12 +42,18 @@ Action = Callable[[AsyncClient], Awaitable[Any]]
 
 
 class RecordingClient(AsyncClient):
-    """A copy of a worker's client that records the gets and puts of one call."""
+    """A copy of a worker's client that records the gets and puts of one call, or of its batch."""
 
     def __init__(self, client: AsyncClient, worker: Worker, call: Call) -> None:
         self.__dict__.update(client.__dict__)
         self._worker, self._call = worker, call
-        self._is_reserved = False
+        self.begin([call])
+
+    def begin(self, batch: Sequence[Call]) -> None:
+        """Record the following requests for all these calls, which are in order of invocation."""
+        self._batch, self._is_reserved = tuple(batch), False
+        for call in batch:
+            call.read, call.batch = None, self._batch
 
     async def get(self, key: Key, **options: Any) -> Found:
         worker, request = self._worker, self._get_options.request
@@ -54,7 +64,9 @@ class RecordingClient(AsyncClient):
         finally:
             read.ended, read.outcome = worker.now_us, FAILED
         read.outcome, read.state, read.degraded = OK, found._state, found.degraded
-        read.token, self._call.read = found.context, read
+        read.token = found.context
+        for call in self._batch:
+            call.read = read
         return found
 
     async def _write(self, row: Row, options: BatchOptions) -> Written:
@@ -78,8 +90,21 @@ class RecordingClient(AsyncClient):
         if not _is_reservation(write):
             is_fold = call.read is not None and write.context == call.read.token
             # A fold before the reservation only makes room for it.
-            call.puts.append(Put(write, call.read, is_fold, self._is_reserved or not call.adds))
+            has_change = self._is_reserved or not lasting_additions(self._batch)
+            for one in self._batch:
+                one.puts.append(Put(write, call.read, is_fold, has_change, self._batch))
         return write
+
+
+class RecordingQueue(ChangeQueue):
+    """Tells the client that makes a batch's requests which calls they belong to."""
+
+    async def _write(
+        self, changes: Sequence[QueuedChange], edit: Edit, timeout_s: float | None
+    ) -> Collection[Entry]:
+        clients = [cast(RecordingClient, change.target.client) for change in changes]
+        clients[0].begin(sorted((client._call for client in clients), key=lambda call: call.number))
+        return await super()._write(changes, edit, timeout_s)
 
 
 def _is_reservation(write: Write) -> bool:
@@ -133,12 +158,16 @@ class SharedWorkload:
                     await asyncio.sleep(BACK_OFF_S)
 
     async def _run(self, worker: Worker) -> None:
+        shared_queue = RecordingQueue()
         rounds = 3 if self._plan.reaps else 1
         for done in range(rounds):
             if done:
                 await self._rest(done)
             calls = self._plan.operations // rounds
-            await asyncio.gather(*(self._work(worker, calls) for _ in range(TASKS)))
+            # Without bursts, the tasks stand for separate clients that share their connections.
+            is_shared = self._plan.burst_share > 0
+            queues = [shared_queue if is_shared else RecordingQueue() for _ in range(TASKS)]
+            await asyncio.gather(*(self._work(worker, calls, queue) for queue in queues))
 
     async def _rest(self, rounds_done: int) -> None:
         """Wait for all other clients, and then until the nodes may have pruned the clocks."""
@@ -148,7 +177,7 @@ class SharedWorkload:
         times = self._cluster.settings.times
         await asyncio.sleep(times.grace_s + times.message_s + 1)
 
-    async def _work(self, worker: Worker, calls: int) -> None:
+    async def _work(self, worker: Worker, calls: int, queue: ChangeQueue) -> None:
         rng, plan = worker.rng, self._plan
         for _ in range(calls):
             await worker.think()
@@ -156,17 +185,30 @@ class SharedWorkload:
             is_odd = rng.random() < plan.odd_quorums
             r, w = (rng.randint(1, plan.n), rng.randint(1, plan.n)) if is_odd else (plan.r, plan.w)
             client = worker.client.with_options(r=r, w=w, strict=rng.random() < plan.strict_share)
-            call = Call(worker.name, key, self._kinds[key])
-            draw = rng.choices((self._reading, self._adding, self._removing), (3, 4, 3))[0]
-            if await self._make(worker, client, call, draw(worker, call)):
+            client._changes = queue
+            is_burst = plan.burst_share and rng.random() < plan.burst_share
+            at_once = rng.randint(*BURST_CALLS) if is_burst else 1
+            draws = rng.choices((self._reading, self._adding, self._removing), (3, 4, 3), k=at_once)
+            made = [self._draw(worker, client, key, one) for one in draws]
+            if any(await asyncio.gather(*made)) if is_burst else await made[0]:
                 await asyncio.sleep(BACK_OFF_S)  # or one outage would use up all calls
+
+    async def _draw(
+        self,
+        worker: Worker,
+        client: AsyncClient,
+        key: bytes,
+        draw: Callable[[Worker, Call], Action],
+    ) -> DynamoError | None:
+        call = Call(worker.name, key, self._kinds[key])
+        return await self._make(worker, client, call, draw(worker, call))
 
     async def _make(
         self, worker: Worker, client: AsyncClient, call: Call, action: Action
     ) -> DynamoError | None:
         """Make a call and record its outcome. Return its error, if any."""
         self.calls.append(call)
-        call.invoked, failure = worker.now_us, None
+        call.number, call.invoked, failure = len(self.calls), worker.now_us, None
         try:
             call.result = await action(RecordingClient(client, worker, call))
             call.outcome = OK

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from dynamo_ray.sim.checkers import Verdict
 from dynamo_ray.sim.history import FAILED, OK, History
-from dynamo_ray.sim.shared_history import Call, Events, Model, shown
+from dynamo_ray.sim.shared_history import Call, Events, Model, lasting_additions, shown
 
 
 def reads_match_model(model: Model) -> Iterable[str]:
@@ -21,7 +21,8 @@ def reads_match_model(model: Model) -> Iterable[str]:
 def additions_kept(model: Model) -> Iterable[str]:
     """Check that an acknowledged addition is there in the end, unless a removal has read it."""
     for call, final in _acknowledged(model):
-        if call.adds and call not in final.changes:
+        is_due = any(one.call is call for one in lasting_additions(call.batch))
+        if is_due and call not in final.changes:
             yield f"{call} was acknowledged, but is missing in the end"
 
 

@@ -31,12 +31,16 @@ class Fact(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A put other than a reservation. `read` is the latest read of its call."""
+    """A put other than a reservation. `read` is the latest read of its calls.
+
+    `batch` has all calls that the client combined into it, in order of invocation.
+    """
 
     write: Write
     read: Read | None
     is_fold: bool
     has_change: bool
+    batch: tuple[Call, ...]
 
 
 @dataclass(slots=True, eq=False)
@@ -50,11 +54,15 @@ class Call:
     """True if the call was made after the recovery phase."""
     adds: tuple[Fact, ...] = ()
     removes: Callable[[Fact], bool] | None = None
+    number: int = 0
+    """Ascends in order of invocation."""
     invoked: int = 0
     ended: int = 0
     outcome: str = OPEN
     result: Any = None
     read: Read | None = None
+    batch: tuple[Call, ...] = field(default=(), repr=False)
+    """The calls with which it was last attempted, including itself."""
     puts: list[Put] = field(default_factory=list)
 
     @property
@@ -86,6 +94,16 @@ class Events(NamedTuple):
         return self.added - self.removed
 
 
+def lasting_additions(batch: Sequence[Call]) -> list[Addition]:
+    """Return the additions of a batch of calls that no later call of the batch removes."""
+    return [
+        Addition(call, fact)
+        for at, call in enumerate(batch)
+        for fact in call.adds
+        if not any(later.removes and later.removes(fact) for later in batch[at + 1 :])
+    ]
+
+
 def joined(several: Iterable[Events]) -> Events:
     return Events(*(frozenset().union(*column) for column in zip(*several, strict=True)))
 
@@ -113,14 +131,14 @@ class Model:
     def __init__(self, history: History, calls: Sequence[Call]) -> None:
         self.history, self.calls = history, calls
         self._of_write: dict[int, Events] = {}
-        puts = [(put, call) for call in calls for put in call.puts]
-        for put, call in sorted(puts, key=lambda pair: pair[0].write.number):
+        puts = {put.write.number: put for call in calls for put in call.puts}
+        for _, put in sorted(puts.items()):
             parts = [self.read_by(put.read)] if put.is_fold else []
-            parts += [self.change_of(call, put)] if put.has_change else []
+            parts += [self.change_of(call, put) for call in put.batch if put.has_change]
             self._of_write[put.write.number] = joined(parts)
 
     def change_of(self, call: Call, put: Put) -> Events:
-        added = frozenset(Addition(call, fact) for fact in call.adds)
+        added = frozenset(one for one in lasting_additions(put.batch) if one.call is call)
         return Events(frozenset({call}), added, self.removed_by(call, put.read))
 
     def removed_by(self, call: Call, read: Read | None) -> frozenset[Addition]:
@@ -146,6 +164,7 @@ class SharedCounts(NamedTuple):
 
     changes: int = 0
     acknowledged: int = 0
+    combined: int = 0
     folds: int = 0
     reservations_minted_twice: int = 0
     changes_minted_twice: int = 0
@@ -174,6 +193,7 @@ def counts_of(history: History, calls: Sequence[Call]) -> SharedCounts:
     return SharedCounts(
         changes=len(changes),
         acknowledged=sum(call.outcome == OK for call in changes),
+        combined=sum(any(len(put.batch) > 1 for put in call.puts) for call in changes),
         folds=sum(is_fold.get(number, False) for number in mints),
         reservations_minted_twice=twice[None],
         changes_minted_twice=twice[False],

@@ -16,6 +16,7 @@ CALLS = {
     "get": lambda client: client.get("key"),
     "concurrent puts": lambda client: asyncio.gather(*(client.put("k", b"") for _ in range(50))),
     "update": lambda client: client.update("key", lambda _: b"value"),
+    "concurrent additions": lambda client: asyncio.gather(*map(client.shared_set("s").add, "abc")),
     "exact.put": lambda client: client.exact.put("key", b"value"),
     "exact.get_many": lambda client: client.exact.get_many(["a", "b"]),
 }

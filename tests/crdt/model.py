@@ -53,6 +53,10 @@ class SteppedClient:
 
     def __init__(self):
         self._ids, self._opened = count(1), set()
+        # Each call stands for a different client, so none waits for another.
+        self._changes = types.SimpleNamespace(
+            apply=lambda target, edit, _: target.write(edit, TimeBudget(None))
+        )
         self.session = types.SimpleNamespace(settings=Settings())
 
     async def get(self, key, timeout_s):
@@ -64,9 +68,6 @@ class SteppedClient:
 
     async def write_back(self, key, payload, found, *_):
         return await self.put(key, payload, found.context, is_fold=True)
-
-    def _time_budget(self):
-        return TimeBudget(None)
 
     async def _lock(self, key, budget):
         return None

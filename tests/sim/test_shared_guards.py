@@ -8,9 +8,10 @@ from dataclasses import dataclass, replace
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.crdt import encoding, key
+from dynamo_ray.client.crdt import change_queue, encoding, key
 from dynamo_ray.client.results import Found, state_of
 from dynamo_ray.core.crdt import folding
+from dynamo_ray.core.crdt.combining import Combination
 from dynamo_ray.core.crdt.value import addition
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import Kind, State, encode
@@ -100,6 +101,21 @@ def timeouts_of_folds_are_reported_as_failures(patch):
     patch.setattr(AsyncClient, "write_back", write_back_or_fail)
 
 
+def batches_ignore_the_order_of_their_changes(patch):
+    remover_of = Combination._remover_of
+    patch.setattr(Combination, "_remover_of", lambda self, entry, after=-1: remover_of(self, entry))
+
+
+def only_the_first_caller_learns_that_a_batch_may_be_applied(patch):
+    fail = change_queue._fail
+
+    def fail_others_for_certain(changes, error):
+        fail(changes[:1], error)
+        fail(changes[1:], OperationTimeoutError(0, 0, False))
+
+    patch.setattr(change_queue, "_fail", fail_others_for_certain)
+
+
 GUARDS = (
     Guard(
         "one-name",
@@ -118,6 +134,19 @@ GUARDS = (
         "a change of a shared value whose fold may have been applied is reported as unknown",
         timeouts_of_folds_are_reported_as_failures,
         replace(HOT, w=3, timeout_ms=300),
+        "failures_invisible",
+    ),
+    Guard(
+        "ordered-changes",
+        "a combined change removes only what the changes before it have added",
+        batches_ignore_the_order_of_their_changes,
+        replace(HOT, burst_share=0.5, shared_kinds=("dict",)),
+    ),
+    Guard(
+        "known-outcomes",
+        "every change of a batch that may have been applied is reported as unknown",
+        only_the_first_caller_learns_that_a_batch_may_be_applied,
+        replace(HOT, w=3, timeout_ms=300, burst_share=0.5),
         "failures_invisible",
     ),
 )

@@ -79,31 +79,32 @@ class AsyncSharedSet(_AsyncShared):
 
     async def remove(self, item: Any) -> None:
         """Remove an item, or raise KeyError. Concurrent calls may all find the item."""
-        if not await self._key.apply(entries.remove_items({item}.__contains__, self._field)):
+        if not await self._key.apply(entries.remove_items({item}, self._field)):
             raise KeyError(item)
 
     async def difference_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items of all iterables."""
         if unwanted := set(chain.from_iterable(iterables)):
-            await self._key.apply(entries.remove_items(unwanted.__contains__, self._field))
+            await self._key.apply(entries.remove_items(unwanted, self._field))
 
     async def intersection_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items that are not in all iterables."""
         if iterables:
             kept = set.intersection(*map(set, iterables))
-            await self._key.apply(entries.remove_items(lambda one: one not in kept, self._field))
+            edit = entries.remove_matching(lambda one: one not in kept, self._field)
+            await self._key.apply(edit)
 
     async def symmetric_difference_update(self, iterable: Iterable[Any]) -> None:
         """Remove the items of `iterable` that a read finds, and add the others."""
         items = checked_items(iterable)
         present = (await self.read()).intersection(items)
         added = entries.add_items([one for one in items if one not in present], self._field)
-        removed = entries.remove_items(present.__contains__, self._field)
+        removed = entries.remove_items(present, self._field)
         await self._key.apply(removed._replace(adds=added.adds))
 
     async def clear(self) -> None:
         """Remove all items. Items that are added concurrently stay."""
-        await self._key.apply(entries.remove_items(lambda _: True, self._field))
+        await self._key.apply(entries.remove_matching(lambda _: True, self._field))
 
     async def delete_key(self) -> None:
         if self._field is not None:

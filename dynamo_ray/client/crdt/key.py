@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo_ray import runtime
 from dynamo_ray.client.crdt.encoding import decode, encode
 from dynamo_ray.client.results import CONCURRENT, Found, state_of
+from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.crdt.entries import Edit, names_to_remove, shown_kind
@@ -79,7 +80,11 @@ class CrdtKey(NamedTuple):
         if edit.adds and size > (limit := self.client.session.settings.limits.value_bytes):
             raise TooLargeError(limit, size, "use a key per item for so large a collection")
         self.client._opened.add(self.key)
-        return await _Change(self, edit).run()
+        return await self.client._changes.apply(self, edit, size if edit.adds else 0)
+
+    async def write(self, edit: Edit, budget: TimeBudget) -> Collection[Entry]:
+        """Make the requests of an edit whose turn has come in the client's queue of changes."""
+        return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
         await self.client._delete_unchecked(self.key, (await self.client.get(self.key)).context)
@@ -88,10 +93,10 @@ class CrdtKey(NamedTuple):
 class _Change:
     """The requests of one edit, including its retries when the key has too many siblings."""
 
-    def __init__(self, target: CrdtKey, edit: Edit) -> None:
+    def __init__(self, target: CrdtKey, edit: Edit, budget: TimeBudget) -> None:
         self._client, self._key, self._kind, self._ttl_s = target
         self._edit = edit
-        self._budget = self._client._time_budget()
+        self._budget = budget
         self._reservation: Reservation | None = None
         self._lock: UpdateLock | None = None
         self._must_fold = self._ttl_s is not None  # no sibling may expire before the others

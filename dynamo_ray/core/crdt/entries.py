@@ -11,7 +11,7 @@ The shapes do not overlap, so a write of the wrong type cannot damage a key's en
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -22,6 +22,8 @@ Item = str | bytes | int
 Field = bytes | frozenset[Item]
 """The content of a dict's field: a packed value or a set."""
 FLAG: Entry = ()
+ANYTHING = None
+"""The subject that all entries have."""
 _ITEM_TYPES: set[type] = {str, bytes, int}
 _TUPLE_TYPES: dict[int, list[set[type]]] = {
     0: [],
@@ -32,10 +34,21 @@ _TUPLE_TYPES: dict[int, list[set[type]]] = {
 
 
 class Edit(NamedTuple):
-    """A change: remove the entries that match `removes` among those read, and add `adds`."""
+    """A change: remove the entries that match `removes` among those read, and add `adds`.
+
+    Every entry that matches has at least one of the subjects in `scope`.
+    """
 
     adds: tuple[Entry, ...] = ()
     removes: Callable[[Entry], bool] | None = None
+    scope: Collection[Hashable] = (ANYTHING,)
+
+
+def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
+    """Return what a removal of `entry` can be about: the entry itself, its field, or anything."""
+    if type(entry) is tuple and len(entry) > 1:
+        return entry, entry[:1], ANYTHING
+    return entry, ANYTHING
 
 
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
@@ -99,10 +112,19 @@ def add_items(items: Iterable[Item], field: str | None) -> Edit:
     return Edit(((field,), *pairs) if pairs else ())
 
 
-def remove_items(matches: Callable[[Any], bool], field: str | None) -> Edit:
+def remove_items(items: Collection[Any], field: str | None) -> Edit:
+    scope = items if field is None else [(field, item) for item in items]
+    return remove_matching(items.__contains__, field)._replace(scope=scope)
+
+
+def remove_matching(matches: Callable[[Any], bool], field: str | None) -> Edit:
     if field is None:
         return Edit(removes=lambda entry: type(entry) is not tuple and matches(entry))
-    return Edit(removes=lambda entry: _is_item_of(field, entry) and matches(entry[1]))  # type: ignore[index]
+
+    def removes(entry: Any) -> bool:
+        return _is_item_of(field, entry) and matches(entry[1])
+
+    return Edit(removes=removes, scope=[(field,)])
 
 
 def _is_item_of(field: str, entry: Entry) -> bool:
@@ -149,7 +171,7 @@ def remove_fields(fields: Collection[str] | None) -> Edit:
     def removes(entry: Any) -> bool:
         return kind_of(entry) == Kind.DICT and (fields is None or entry[0] in fields)
 
-    return Edit(removes=removes)
+    return Edit((), removes, [ANYTHING] if fields is None else [(field,) for field in fields])
 
 
 # ---- flags

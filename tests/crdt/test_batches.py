@@ -1,0 +1,184 @@
+"""Concurrent changes that one client makes to one shared value, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dynamo_ray import (
+    BadRequestError,
+    ClosedError,
+    OperationTimeoutError,
+    UnavailableError,
+    ValueTooLargeError,
+    WrongTypeError,
+)
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.results import state_of
+from tests.crdt.test_requests import on_cluster, recording
+
+
+def outcomes(*calls):
+    return asyncio.gather(*calls, return_exceptions=True)
+
+
+async def started(*calls):
+    tasks = list(map(asyncio.ensure_future, calls))
+    await asyncio.sleep(0)
+    return tasks
+
+
+def delay(monkeypatch, method, seconds):
+    """Make every `get` or `put` wait before it is sent."""
+    original = getattr(AsyncClient, method)
+
+    async def delayed(*args, **options):
+        await asyncio.sleep(seconds)
+        return await original(*args, **options)
+
+    monkeypatch.setattr(AsyncClient, method, delayed)
+
+
+@on_cluster()
+async def test_a_thousand_changes_of_each_kind_take_a_few_requests(cluster, client):
+    traced, kinds = recording(client)
+    cart, user, flag = traced.shared_set("s"), traced.shared_dict("d"), traced.shared_flag("f")
+    for change, read, expected in (
+        (cart.add, cart.read, set(range(1000))),
+        (lambda n: cart.discard(n + 1), cart.read, {0}),
+        (lambda n: user.update({str(n % 2): n}), user.read, {"0": 998, "1": 999}),
+        (lambda n: user.discard(str(n + 1)), user.read, {"0": 998}),
+        (lambda n: user.set("0").add(n), user.read, {"0": set(range(1000))}),
+        (lambda n: flag.set(), flag.is_set, True),
+        (lambda n: flag.clear(), flag.is_set, False),
+    ):
+        kinds.clear()
+        await asyncio.gather(*map(change, range(1000)))
+        assert len(kinds) <= 6
+        assert await read() == expected
+    assert not client._changes._schedules
+
+
+@on_cluster()
+async def test_changes_take_effect_in_the_order_of_their_calls(cluster, client):
+    cart, other = client.shared_set("cart"), client.with_options(w=3).shared_set("cart")
+    await asyncio.gather(
+        *(cart.add("milk"), other.discard("milk")),
+        *(cart.add("eggs"), cart.clear(), cart.add("tea")),
+        *(cart.discard("tea"), other.add("tea")),
+    )
+    assert await cart.read() == {"tea"}
+
+
+@on_cluster()
+async def test_each_caller_gets_its_own_result(cluster, client):
+    user = client.shared_dict("user")
+    await user.update(name="Ada", city="Paris")
+    pops = [user.pop(field, None) for field in ("first", "name", "name", "age")]
+    found = await asyncio.gather(*pops, user.update(age=36), user.pop("age"), user.pop("city"))
+    assert found == [None, "Ada", None, None, None, 36, "Paris"]
+
+
+@on_cluster(value_bytes=2000)
+async def test_bad_item_fails_only_its_caller(cluster, client):
+    cart = client.shared_set("cart", ttl_s=100)  # every change folds, and so meets the limit
+    await cart.add("a" * 1200)
+    found = await outcomes(*map(cart.add, [1, 2, 0.5, "b" * 1200, "c" * 3000, 2**64, 3]))
+    errors = [WrongTypeError, ValueTooLargeError, ValueTooLargeError, BadRequestError]
+    assert all(map(isinstance, found[2:6], errors))
+    assert await cart.read() == {"a" * 1200, 1, 2, 3}
+
+
+@on_cluster()
+async def test_changes_with_other_quorums_or_lifetimes_are_not_combined(cluster, client):
+    await cluster.kill_node("n1")
+    cart, careful = client.shared_set("cart"), client.with_options(w=3).shared_set("cart")
+    found = await outcomes(cart.add(1), cart.add(2), careful.add(3))
+    assert [one is None for one in found] == [True, True, False]
+    lasting, brief = client.shared_set("other"), client.shared_set("other", ttl_s=10)
+    await asyncio.gather(lasting.add(1), lasting.add(2), brief.add(3))
+    assert any(one.expiry_ms for one in state_of(await client.get("other")).versions)
+
+
+@on_cluster()
+async def test_additions_do_not_wait_for_the_read_of_a_removal(cluster, client, monkeypatch):
+    delay(monkeypatch, "get", 60)
+    cart = client.shared_set("cart")
+    removals = await started(cart.discard("a"), cart.discard("b"))
+    await asyncio.gather(cart.add("c"), cart.add("d"))
+    assert not any(one.done() for one in removals)
+    await asyncio.gather(*removals)
+
+
+@on_cluster()
+async def test_change_that_is_cancelled_while_it_waits_is_not_made(cluster, client):
+    cart = client.shared_set("cart")
+    tasks = await started(*map(cart.add, range(4)))
+    tasks[0].cancel()  # starts the next batch before the other cancelled caller has woken up
+    tasks[2].cancel()
+    await outcomes(*tasks)
+    assert await cart.read() == {1, 3}
+    assert not client._changes._schedules
+
+
+@on_cluster()
+async def test_batch_goes_on_until_its_last_caller_is_cancelled(cluster, client, monkeypatch):
+    delay(monkeypatch, "put", 1)
+    for cancelled, expected in ((1, {0, 1, 2}), (2, {0})):
+        cart = client.shared_set(f"cart {cancelled}")
+        first, *batch = await started(*map(cart.add, range(3)))
+        await first
+        await asyncio.sleep(0.5)
+        for task in batch[:cancelled]:
+            task.cancel()
+        await asyncio.sleep(5)
+        assert await cart.read() == expected
+    assert not client._changes._schedules
+
+
+@on_cluster()
+async def test_each_caller_has_its_own_timeout_and_a_truthful_error(cluster, client, monkeypatch):
+    delay(monkeypatch, "put", 1)  # so the first change ends after 2 s, and the batch after 4 s
+    carts = [client.with_options(timeout_s=s).shared_set("cart") for s in (9, 1, 3, 9)]
+    tasks = await started(*(cart.add(at) for at, cart in enumerate(carts)))
+    await asyncio.sleep(1.5)
+    assert not tasks[1].exception().maybe_applied
+    await asyncio.sleep(2)
+    assert tasks[2].exception().maybe_applied
+    await tasks[3]
+    assert await carts[0].read() == {0, 2, 3}
+
+
+@on_cluster()
+async def test_batch_has_the_time_of_its_most_patient_caller(cluster, client):
+    carts = [client.with_options(timeout_s=s).shared_set("cart") for s in (9, 0.3, 9)]
+    first, hasty, patient = await started(*(cart.add(at) for at, cart in enumerate(carts)))
+    await first
+    cluster.hang("n1")
+    cluster.hang("n2")
+    await asyncio.sleep(0.55)
+    cluster.wake("n1")
+    cluster.wake("n2")
+    assert isinstance(hasty.exception(), OperationTimeoutError)
+    await patient
+
+
+@on_cluster()
+async def test_unknown_outcome_of_a_batch_reaches_every_caller(cluster, client, monkeypatch):
+    failures = [OperationTimeoutError(2, 1, True) for _ in range(2)]
+
+    async def time_out(*_):
+        raise failures.pop() if failures else UnavailableError(2, 1)
+
+    cart = client.shared_set("cart")
+    await cart.update(range(3))
+    monkeypatch.setattr(AsyncClient, "write_back", time_out)
+    errors = await outcomes(*map(cart.discard, range(3)))
+    assert [error.maybe_applied for error in errors] == [True] * 3
+    assert len(set(map(id, errors))) == 3
+
+
+@on_cluster()
+async def test_waiting_changes_fail_once_the_client_is_closed(cluster, client):
+    tasks = await started(*map(client.shared_set("cart").add, range(3)))
+    await client.close()
+    assert {type(one) for one in await outcomes(*tasks)} == {ClosedError}

@@ -1,0 +1,104 @@
+"""Tests of the rules by which a client combines and orders its changes of a shared value."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo_ray.core.crdt import entries
+from dynamo_ray.core.crdt.combining import Combination
+from dynamo_ray.core.crdt.entries import Edit
+from dynamo_ray.core.crdt.schedule import Schedule
+
+ITEMS = st.frozensets(st.integers(0, 3), min_size=1, max_size=2)
+NAMES = st.sampled_from("ab")
+FIELDS = st.none() | NAMES
+EDITS = st.one_of(
+    st.builds(entries.add_items, ITEMS, FIELDS),
+    st.builds(entries.remove_items, ITEMS, FIELDS),
+    st.builds(entries.remove_matching, ITEMS.map(lambda some: some.__contains__), FIELDS),
+    st.builds(entries.assign, st.dictionaries(NAMES, st.just(b"v") | ITEMS), st.integers(0, 1)),
+    st.builds(entries.remove_fields, st.none() | st.sets(NAMES)),
+    st.sampled_from([entries.SET_FLAG, entries.CLEAR_FLAG]),
+)
+
+
+def make(edit, held):
+    """Change the set of entries `held`, and return those that were removed."""
+    removed = set(filter(edit.removes, held)) if edit.removes else set()
+    held -= removed
+    held.update(edit.adds)
+    return removed
+
+
+@dataclass(eq=False)
+class Change:
+    edit: Edit
+    options: int = 0
+    size: int = 1
+
+    @property
+    def batch_key(self):
+        return self.options, self.edit.removes is None
+
+
+def add(item, **terms):
+    return Change(entries.add_items([item], None), **terms)
+
+
+def discard(item):
+    return Change(entries.remove_items({item}, None))
+
+
+@given(st.lists(EDITS, max_size=5), st.lists(EDITS, max_size=8))
+def test_combined_edit_has_the_effect_and_results_of_its_parts_in_order(before, edits):
+    held = set()
+    for edit in before:
+        make(edit, held)
+    combination, in_order = Combination(edits), set(held)
+    shares = combination.removed_by_each(make(combination.edit, held))
+    assert list(map(set, shares)) == [make(edit, in_order) for edit in edits]
+    assert held == in_order
+
+
+@given(st.lists(st.builds(Change, EDITS, st.integers(0, 1)), max_size=12), st.randoms())
+def test_batches_have_the_effect_of_the_order_of_arrival_however_they_end(changes, rng):
+    schedule, running, held, in_order = Schedule(max_bytes=3), [], set(), set()
+
+    def finish_one():
+        batch = running.pop(rng.randrange(len(running)))
+        assert len(batch) <= 3 and len({one.batch_key for one in batch}) == 1
+        make(Combination([one.edit for one in batch]).edit, held)
+        running.extend(schedule.finish(batch[0].batch_key))
+
+    for change in changes:
+        make(change.edit, in_order)
+        if schedule.add(change):
+            running.append([change])
+        if rng.random() < 0.2:
+            finish_one()
+    while running:
+        finish_one()
+    assert held == in_order and not schedule
+
+
+def test_additions_pass_removals_of_other_items_but_not_of_their_own():
+    schedule = Schedule(max_bytes=100)
+    changes = [discard("a"), add("b"), add("c"), discard("x"), add("d"), add("x"), add("e")]
+    assert [schedule.add(one) for one in changes] == [True, True] + [False] * 5
+    removals, additions = changes[0].batch_key, changes[1].batch_key
+    assert schedule.finish(additions) == [[changes[2], changes[4]]]
+    assert schedule.finish(additions) == []
+    assert schedule.withdraw(changes[3]) == [changes[5:]]
+    assert schedule.finish(removals) == []
+
+
+def test_change_above_the_size_limit_is_a_batch_of_its_own():
+    schedule = Schedule(max_bytes=10)
+    changes = [add(at, size=size) for at, size in enumerate([1, 5, 5, 11, 1])]
+    for change in changes:
+        schedule.add(change)
+    batches = [schedule.finish(changes[0].batch_key) for _ in range(4)]
+    assert batches == [[changes[1:3]], [changes[3:4]], [changes[4:]], []]
