@@ -7,7 +7,8 @@ healthy one. With `--against`, the clusters of both checkouts run at once, and t
 
 The time of a call alone is the median of a turn, but in the section `shared` it is the mean, which
 includes the folds. Figures are medians of all rounds, with the range in brackets. CPU time is that
-of the client and the servers together.
+of the client and the servers together. The fast path's shares are those of the keys at the
+coordinators and of the requests at the nodes, in an extra turn after the rounds.
 """
 
 from __future__ import annotations
@@ -66,7 +67,9 @@ def main(argv: Sequence[str] | None = None) -> None:
             if not rows:
                 continue
             try:
-                lines = table(rows, *measure(workers, rows, options.rounds, options.seconds))
+                turns = measure(workers, rows, options.rounds, options.seconds)
+                shares = {row.case: workers[0]("fast_shares", row.case) for row in rows}
+                lines = table(rows, shares, *turns)
             except Missing as missing:
                 lines = [f"skipped: {missing}"]
             print(f"\n## {name}\n", *lines, sep="\n", flush=True)

@@ -13,7 +13,7 @@ from time import perf_counter
 from typing import Any, NamedTuple
 
 from benchmarks.family import taken_s
-from benchmarks.ratios.calls import CALLS, Step, key_of
+from benchmarks.ratios.calls import CALLS, Prepared, Step, key_of
 from benchmarks.ratios.sections import ALONE, IN_FLIGHT, TASKS, THREADS, Case
 from dynamo_ray import DynamoError
 
@@ -31,14 +31,13 @@ class Turn(NamedTuple):
 
 async def take_turn(case: Case, client: Any, pids: Sequence[int], seconds: float) -> Turn:
     """Time whole chunks of calls for at least `seconds`. CPU time is that of all `pids`."""
-    call, errors = CALLS[case.call], Counter[str]()
+    errors = Counter[str]()
     latencies: list[float] = []
     wall_s = cpu_s = 0.0
     while not latencies or wall_s < seconds:
-        numbers = random.sample(range(call.keys), CHUNKS.get(case.load, call.chunk))
-        step, arguments = await call.prepare(client, [key_of(call.prefix, n) for n in numbers])
+        step, arguments = await prepare_chunk(case, client)
         cpu_before, began = taken_s(pids), perf_counter()
-        latencies += await _run(case.load, step, arguments, errors)
+        latencies += await run_chunk(case.load, step, arguments, errors)
         wall_s += perf_counter() - began
         cpu_s += taken_s(pids) - cpu_before
     calls = len(latencies)
@@ -46,7 +45,13 @@ async def take_turn(case: Case, client: Any, pids: Sequence[int], seconds: float
     return Turn(median(latencies) if uses_median else wall_s / calls, cpu_s / calls, calls, errors)
 
 
-async def _run(
+async def prepare_chunk(case: Case, client: Any) -> Prepared:
+    call = CALLS[case.call]
+    numbers = random.sample(range(call.keys), CHUNKS.get(case.load, call.chunk))
+    return await call.prepare(client, [key_of(call.prefix, number) for number in numbers])
+
+
+async def run_chunk(
     load: str, step: Step, arguments: Sequence[Any], errors: Counter[str]
 ) -> list[float]:
     """Call `step` with each argument, count the errors by type, and return the latencies."""

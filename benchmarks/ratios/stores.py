@@ -18,6 +18,7 @@ from benchmarks.family import family
 from benchmarks.peers import RedisHiredis
 from benchmarks.ratios.calls import Awaited, Call, key_of
 from benchmarks.ratios.sections import BLOCKING, THREADS, Case, Setup
+from benchmarks.ratios.shares import fast_shares
 from dynamo_ray.actors import fleet
 
 NOTICE_S = 2.0  # long enough for all members to suspect a node, with the default `suspect_s`
@@ -79,6 +80,10 @@ class ClusterStore(Store):
         status = self._cluster.status()
         self.pids += [node.pid for node in status.nodes]
         self.pids += [one["pid"] for one in status.coordinators]
+        self._up = list(self._cluster.addresses)
+
+    async def fast_shares(self, case: Case) -> list[float]:
+        return await fast_shares(case, self.client_for(case), self._up, self._cluster.token)
 
     def client_for(self, case: Case) -> Any:
         options: dict[str, Any] = {"strict": True} if case.strict else {}
@@ -90,6 +95,7 @@ class ClusterStore(Store):
         """Hang or kill the last nodes for good, and wait until the others have noticed."""
         actors = fleet.members(self._cluster.name, fleet.NODE)
         for node in self._cluster.status().nodes[-setup.down :]:
+            self._up.remove(node.address)
             if setup.fault == "hung":
                 os.kill(node.pid, signal.SIGSTOP)
                 self.closing.callback(_resume, node.pid)

@@ -13,14 +13,20 @@ Rounds = Mapping[Case, Sequence[Turn]]
 """One checkout's turns of each case, in the order of the rounds."""
 
 
-def table(rows: Sequence[Row], here: Rounds, other: Rounds | None = None) -> list[str]:
+def table(
+    rows: Sequence[Row],
+    shares: Mapping[Case, Sequence[float]],
+    here: Rounds,
+    other: Rounds | None = None,
+) -> list[str]:
     """Return the table's lines, and then a line for each case in which calls failed."""
-    heads = ["call", "load", "this checkout", "beside", "ratio", "CPU ratio"]
+    heads = ["call", "load", "this checkout", "fast path", "beside", "ratio", "CPU ratio"]
     if other:
         heads += ["ratio in the other checkout", "this ÷ other", "CPU, this ÷ other"]
     lines = [heads, ["---"] * len(heads)]
     for case, beside in rows:
         cells = [_name(case), case.load, _absolute(case, here[case])]
+        cells.append("; ".join(f"{share:.0%}" for share in shares[case]))
         cells += [_name(beside), *_ratios(case, here[case], here[beside])] if beside else [""] * 3
         if other:
             cells.append(_ratios(case, other[case], other[beside])[0] if beside else "")

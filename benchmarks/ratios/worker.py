@@ -65,6 +65,11 @@ class Worker:
         await asyncio.sleep(SETTLE_S)
         return turn
 
+    async def fast_shares(self, case: Case) -> list[float]:
+        store = self._stores[case.setup]
+        assert isinstance(store, ClusterStore)
+        return await store.fast_shares(case)
+
     async def check(self) -> None:
         """Raise RuntimeError unless all clusters still have the nodes that they should have."""
         for place, store in self._stores.items():
@@ -82,13 +87,14 @@ async def serve(parent: Connection, folder: Path) -> None:
     worker = Worker(folder)
     try:
         while True:
-            method, *arguments = await asyncio.to_thread(parent.recv)
+            try:
+                method, *arguments = await asyncio.to_thread(parent.recv)
+            except (EOFError, ConnectionError):
+                return
             try:
                 parent.send(await getattr(worker, method)(*arguments))
             except Missing as missing:
                 parent.send(missing)
-    except (EOFError, ConnectionError):
-        pass
     finally:
         await worker.prepare([])
 

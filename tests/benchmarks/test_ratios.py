@@ -46,8 +46,8 @@ def test_ratios_are_taken_within_each_round():
     case, beside = Case("delete", IN_FLIGHT), Case("put", IN_FLIGHT)
     here = {case: turns(1, 4, 2, errors={"OverloadedError": 1}), beside: turns(2, 8, 1)}
     other = {case: turns(4, 16, 8), beside: turns(1, 4, 2)}
-    assert table([Row(case, beside)], here, other)[2:] == [
-        "| delete | 64 in flight | 500/s | put | 2.00 × pace (0.50 … 2.00) | 0.50"
+    assert table([Row(case, beside)], {case: [1.0, 0.5]}, here, other)[2:] == [
+        "| delete | 64 in flight | 500/s | 100%; 50% | put | 2.00 × pace (0.50 … 2.00) | 0.50"
         " | 0.25 × pace (0.25 … 0.25) | 4.00 × pace (4.00 … 4.00) | 0.25 |",
         "this checkout, delete, 64 in flight: 3 of 30 calls failed (OverloadedError)",
     ]
