@@ -73,7 +73,7 @@ static bool is_same_mac(const uint8_t *a, const uint8_t *b) {
 /* Verify the tokens of up to HASH_LANES rows. */
 static bool are_sealed(const Front *front, const Row *const *rows, size_t count) {
     Scratch scratch[HASH_LANES];
-    Message messages[HASH_LANES];
+    Message messages[HASH_LANES] = {0};
     uint8_t macs[HASH_LANES][MAC_SIZE];
     bool are_valid = true;
     if (count == 0) return true;
