@@ -31,6 +31,7 @@ from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.restarts import SETTLED_S, CrashHistory
+from dynamo_ray.server.allocator import keep_large_buffers
 from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.log_sync_watchdog import LogSyncWatchdog
@@ -134,6 +135,7 @@ class MemberActor:
 
     def __init__(self, founding: Founding, name: str) -> None:
         lower_oom_score()
+        keep_large_buffers()
         self.founding = founding
         self.name = name
         self.charter = charter_from(founding["charter"])

@@ -1,0 +1,27 @@
+"""Keeps a member's allocator from returning large buffers to the system.
+
+glibc returns such a buffer as soon as it is freed, so the next large value is copied into new
+pages, which takes over ten times as long. Only members call this, never a user's process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
+# Smaller buffers come from the heap. That includes every batch within the default limits.
+HEAP_BYTES = 4 << 20
+# The free memory that a heap may keep. It counts towards a node's limit, so it is kept small.
+KEPT_BYTES = 16 << 20
+# If an operator has tuned the allocator with one of these, it is left alone.
+TUNABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
+
+
+def keep_large_buffers() -> bool:
+    """Tune this process's allocator if it is glibc's, and return whether that was done."""
+    libc = ctypes.CDLL(None)
+    if not hasattr(libc, "gnu_get_libc_version") or any(name in os.environ for name in TUNABLES):
+        return False
+    is_set = libc.mallopt(M_MMAP_THRESHOLD, HEAP_BYTES)
+    return bool(is_set and libc.mallopt(M_TRIM_THRESHOLD, KEPT_BYTES))
