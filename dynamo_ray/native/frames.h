@@ -30,6 +30,11 @@ static inline bool end_frame(Buffer *buffer, size_t start) {
     return true;
 }
 
+/* Return the size that a frame has according to its header. */
+static inline size_t frame_size(const uint8_t *head) {
+    return FRAME_HEAD + (size_t)read_u32(head + 4);
+}
+
 /* Return the payload of the frame at `pos`. The result's `ptr` is NULL if Python must handle the
  * frame: it is incomplete, invalid, or so large that zlib computes its checksum faster. */
 static inline Slice frame_payload(const uint8_t *pos, size_t size) {

@@ -297,6 +297,9 @@ PyObject *front_hand_over_late(Front *front, PyObject *args);
  * false if the slow path must answer instead; an exception may then be set. */
 bool answer(Front *front, Pending *req);
 
+/* Return the size of the states that a read has found. */
+size_t found_bytes(const Pending *req);
+
 /* Encode the frame of the answer into `front->body`. Returns false on error. */
 bool encode_answer(Front *front, const Pending *req);
 

@@ -73,13 +73,17 @@ static PyObject *answer_frame(Front *front, const Pending *req) {
     return PyBytes_FromStringAndSize((const char *)front->body.ptr, (Py_ssize_t)front->body.size);
 }
 
-/* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
-static PyObject *build_answer(Front *front, const Pending *req) {
+size_t found_bytes(const Pending *req) {
     size_t found = 0;
     for (size_t i = 0; !is_put(req) && i < req->count; i++) found += req->rows[i].value.size;
+    return found;
+}
+
+/* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
+static PyObject *build_answer(Front *front, const Pending *req) {
     PyObject *body = req->call ? answer_frame(front, req) : answer_columns(front, req);
     return body == NULL ? NULL
-                        : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found,
+                        : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found_bytes(req),
                                         (Py_ssize_t)req->count, body);
 }
 

@@ -103,6 +103,7 @@ int answer_in_lease(Front *front, Pending *req) {
     FrontLease *lease = &front->lease;
     Link *client = req->client;
     if (lease->lease == NULL || !client->loan.is_active) return 0;
+    if ((int64_t)found_bytes(req) > client->allowance.reply_bytes) return 0; /* saves encoding it */
     if (!encode_answer(front, req)) return -1;
     if ((int64_t)front->body.size > client->allowance.reply_bytes) return 0;
     if (!queue_answer(front, client, (Slice){front->body.ptr, front->body.size})) return -1;

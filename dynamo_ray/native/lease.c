@@ -117,7 +117,8 @@ bool lease_end(Lease *lease) {
     for (Py_ssize_t i = 0; i < links; i++) {
         Link *link = (Link *)PyList_GET_ITEM(lease->links, i);
         if (!pass_to_python(link, (Slice){link->input.ptr, link->input.size})) keep_error(&error);
-        clear_buffer(&link->input);
+        PyMem_Free(link->input.ptr);
+        link->input = (Buffer){0};
     }
     if (links && PyList_SetSlice(lease->links, 0, links, NULL)) keep_error(&error);
     lease->must_end = false;
@@ -137,10 +138,9 @@ bool lease_flush(Lease *lease) {
 
 /* ---- input */
 
-static bool is_wanted(Link *link, Slice chunk) {
+bool is_wanted(Link *link, Slice chunk) {
     if (link->ops == NULL || chunk.size <= FRAME_HEAD) return false;
-    Slice first = {chunk.ptr + FRAME_HEAD, read_u32(chunk.ptr + 4)};
-    if (first.size > chunk.size - FRAME_HEAD) return false;
+    Slice first = {chunk.ptr + FRAME_HEAD, Py_MIN(frame_size(chunk.ptr), chunk.size) - FRAME_HEAD};
     Reader reader = {first.ptr, first.ptr + first.size, false};
     read_array(&reader);
     uint64_t call = read_uint(&reader), kind = read_uint(&reader);
@@ -157,7 +157,7 @@ Py_ssize_t serve_input(Link *link, Slice chunk) {
 
 bool lease_receive(Link *link, Slice chunk) {
     Lease *lease = link->lease;
-    int rc = is_wanted(link, chunk) ? borrow_link(link) : 0;
+    int rc = is_wanted(link, chunk) && frame_size(chunk.ptr) <= chunk.size ? borrow_link(link) : 0;
     if (rc == 1) rc = acquire_path(link);
     Py_ssize_t handled = rc == 1 ? serve_input(link, chunk) : rc;
     if (handled == (Py_ssize_t)chunk.size && !lease->must_end) {

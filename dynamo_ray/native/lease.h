@@ -32,7 +32,7 @@ typedef struct {
     char is_closed;
     bool is_local; /* a guest's link, which has no socket (guest.h) */
     bool is_muted; /* guests read the socket, and the event loop does not watch it */
-    Buffer input;  /* what a guest has read but not handled; for a local link, its answers */
+    Buffer input;  /* what the lease has read but not handled; for a local link, its answers */
     Loan loan;
     Allowance allowance;
 } Link;
@@ -92,6 +92,9 @@ int borrow_link(Link *link);
 
 /* Borrow the state of a link's fast path unless it is borrowed already. Returns the same. */
 int acquire_path(Link *link);
+
+/* Return whether the first frame of `chunk`, which may be incomplete, may be for the fast path. */
+bool is_wanted(Link *link, Slice chunk);
 
 /* Pass input of a borrowed link to its fast path. Returns the bytes handled, or -1 on error. */
 Py_ssize_t serve_input(Link *link, Slice chunk);

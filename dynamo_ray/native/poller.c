@@ -11,9 +11,12 @@
 #include <math.h>
 #include <sys/epoll.h>
 
+#include "frames.h"
 #include "lease.h"
 
 enum { CHUNK_BYTES = 256 * 1024, MAX_EVENTS = 128, MAX_WAIT_MS = 3600 * 1000 };
+/* The lease waits for the rest of a frame up to this size, which any default batch fits into. */
+enum { MAX_FRAME_BYTES = 4 << 20 };
 enum { EVENT_READ = 1, EVENT_WRITE = 2 }; /* as in Python's module `selectors` */
 
 typedef struct {
@@ -39,13 +42,59 @@ static bool report_error(Poller *poller, PyObject *connection) {
     return result != NULL;
 }
 
+/* Return the number of bytes at the start of `input` that are whole frames. */
+static size_t whole_frames(Slice input) {
+    size_t end = 0;
+    while (input.size - end >= FRAME_HEAD && frame_size(input.ptr + end) <= input.size - end)
+        end += frame_size(input.ptr + end);
+    return end;
+}
+
+/* Keep the start of a frame in a buffer that has room for the rest. If the lease ends first, Python
+ * gets it from there. Returns 1, 0 if Python must have it now, or -1 on error. */
+static int begin_frame_input(Link *link, Slice start) {
+    if (!is_wanted(link, start) || frame_size(start.ptr) > MAX_FRAME_BYTES) return 0;
+    int rc = memcmp(start.ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0 ? borrow_link(link) : 0;
+    if (rc != 1) return rc;
+    assert(link->input.size == 0);
+    /* With TLS, a read needs more room than the plaintext that it returns. */
+    if (reserve_or_raise(&link->input, frame_size(start.ptr) + 3 * RECORD_BYTES) == NULL) return -1;
+    return append_bytes(&link->input, start);
+}
+
+/* Handle input that follows all earlier input of a link. Returns false on error. */
+static bool handle_input(Link *link, Slice input) {
+    size_t whole = whole_frames(input);
+    Slice rest = {input.ptr + whole, input.size - whole};
+    if (whole && !lease_receive(link, (Slice){input.ptr, whole})) return false;
+    if (rest.size == 0) return true;
+    int rc = begin_frame_input(link, rest);
+    if (rc == 0) return lease_receive(link, rest);
+    return rc == 1 || lease_end(link->lease); /* that keeps the exception, and returns false */
+}
+
+/* Add `size` bytes that were read into a link's incomplete frame, and handle it if it is whole. */
+static bool continue_frame(Link *link, size_t size) {
+    link->input.size += size;
+    if (link->input.size < frame_size(link->input.ptr)) return true;
+    Buffer input = link->input;
+    link->input = (Buffer){0};
+    bool ok = handle_input(link, (Slice){input.ptr, input.size});
+    PyMem_Free(input.ptr);
+    return ok;
+}
+
 /* Read from a link. Returns 1 if done, 0 if the transport must read instead, and -1 on error. */
 static int read_link(Poller *poller, Link *link, int fd) {
-    ssize_t got = receive_plain(fd, link->loan.cipher, poller->chunk, CHUNK_BYTES);
+    const Buffer *frame = &link->input;
+    uint8_t *to = frame->size ? frame->ptr + frame->size : poller->chunk;
+    size_t room = frame->size ? frame->cap - frame->size : CHUNK_BYTES;
+    ssize_t got = receive_plain(fd, link->loan.cipher, to, room);
     if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
     Py_INCREF(link);
-    bool ok = lease_receive(link, (Slice){poller->chunk, (size_t)got}) ||
-              report_error(poller, link->connection);
+    bool ok = frame->size ? continue_frame(link, (size_t)got)
+                          : handle_input(link, (Slice){to, (size_t)got});
+    ok = ok || report_error(poller, link->connection);
     Py_DECREF(link);
     return ok ? 1 : -1;
 }

@@ -75,13 +75,13 @@ from dynamo_ray.server.recovery_progress import RecoveryProgress
 from dynamo_ray.server.register_store import RegisterStore, open_registers
 from dynamo_ray.server.writer import Writer
 from dynamo_ray.storage.errors import AppendFailedError, StorageError
-from dynamo_ray.storage.log import LogLoan
+from dynamo_ray.storage.log import PACKED_BYTES_MAX, LogLoan
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure, PortInUseError
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
-INLINE_BYTES = 1024 * 1024
+INLINE_BYTES = PACKED_BYTES_MAX  # larger appends are encoded and written in a thread
 LEASE_CHANGES = 1024  # the most that one lease logs, so that recording them takes little time
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")

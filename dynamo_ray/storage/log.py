@@ -39,9 +39,9 @@ from dynamo_ray.storage.sealed import replace_file
 SEGMENT_BYTES_MAX = 64 << 20
 # Frames are kept small, because damage to any part of a payload loses all of its records.
 PAYLOAD_BYTES_MAX = 16 << 20
-# The largest frame that is encoded in C. Python is just as fast for larger ones. Must not exceed
-# PAYLOAD_BYTES_MAX.
-PACKED_BYTES_MAX = 1 << 20
+# The largest frame that is encoded in C, enough for a value at the default limit. Python is just as
+# fast for larger ones. Must not exceed PAYLOAD_BYTES_MAX.
+PACKED_BYTES_MAX = (1 << 20) + (16 << 10)
 NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 

@@ -22,8 +22,10 @@ from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.settings import Limits, Settings
+from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import has_poller
 from dynamo_ray.server import node as nodes
+from dynamo_ray.server.node import NodeServer
 from dynamo_ray.server.node_fast_path import NodeFastPath
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
@@ -31,7 +33,7 @@ from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.log import Log
 from dynamo_ray.wire import connections
 from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
-from dynamo_ray.wire.frames import PING, pack
+from dynamo_ray.wire.frames import PING, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.server.loopback import HOST, Loopback, until
@@ -414,5 +416,60 @@ def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
             for keys, adapts in ((100, False), (200, True)):
                 await client.get_many([b"%d" % number for number in range(keys)])
                 assert bool(limit._throughput) == adapts
+
+    run(scenario())
+
+
+def exchange_in_pieces(peer, values, pause_s):
+    """Mint each value with a blocking socket, in writes that end inside frames. Return the replies.
+
+    This runs in a thread, because the event loop would end the lease for each write.
+    """
+    rng, reader, replies = random.Random(1), FrameReader(), []
+    epoch = peer.node.ring.epochs[partition_of(b"key", 4)]
+    frames = []
+    for number, value in enumerate(values):
+        mint = Mint([b"key"], [partition_of(b"key", 4)], [value], [None], [put_id()], [0])
+        expires_ms = peer.connection.remote_expiry(10_000)
+        frames.append(pack((1001 + 2 * number, Mint.KIND, expires_ms, epoch, *to_fields(mint))))
+    with socket.socket(fileno=os.dup(peer.connection._fd)) as plain:
+        plain.settimeout(20)
+        unsent = memoryview(b"".join(frames))
+        while unsent:
+            size = rng.choice((1, 11, 20, 50_000, 400_000))
+            plain.sendall(unsent[:size])
+            unsent = unsent[size:]
+            time.sleep(pause_s)
+        while len(replies) < len(values):
+            replies += [one for one in reader.feed(plain.recv(1 << 20)) if one[1] != PING]
+    return replies
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.02], ids=["in one lease", "across leases"])
+def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            peer.connection._transport.pause_reading()
+            values = [os.urandom(size) for size in (300_000, 5, SINGLE.limits.value_bytes, 70) * 3]
+            with counting(monkeypatch, NodeServer, "on_message") as slow:
+                replies = await asyncio.to_thread(exchange_in_pieces, peer, values, pause_s)
+            versions = [decode(reply[2][0]).versions[0] for reply in replies]
+            assert [one.payload for one in versions] == values
+            assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
+            assert len(slow) < len(values) / 2, "most need no Python"
+
+    run(scenario())
+
+
+def test_damaged_frame_that_takes_several_reads_closes_its_connection(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            (there,) = peer.node.listener.connections
+            frame = pack((1001, Mint.KIND, bytes(1_000_000)))
+            peer.connection._transport.write(frame[:-1] + b"!")
+            await until(lambda: there.fault is not None)
+            assert list(states_of(peer.node)) == [b"first"]
 
     run(scenario())
