@@ -12,13 +12,23 @@ from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
+import msgpack
 import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
-from dynamo_ray.core.messages.messages import GetDone, PutDone
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Fetched,
+    GetDone,
+    Merge,
+    Mint,
+    PutDone,
+)
 from dynamo_ray.core.messages.readings import encode_reading
+from dynamo_ray.core.versions.version import State, clock_of, decode, is_canonical
 from dynamo_ray.native import module, new_map
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH
@@ -26,7 +36,9 @@ from dynamo_ray.storage.frames import frame as frame_of_log
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from tests.server.test_coordinator_fast_path import Clock, Cluster, clock  # noqa: F401
 from tests.server.test_exact_fast_path import KEYS, Owner
-from tests.server.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, history
+from tests.server.test_fast_merges import KEYS as MERGED_KEYS
+from tests.server.test_fast_merges import PARTITIONS, random_state
+from tests.server.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
 
 pytestmark = [
     pytest.mark.slow,
@@ -56,6 +68,64 @@ def test_node_fast_path_survives_a_million_damaged_requests() -> None:
         taken += sum(lane.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
         lane.end()
     assert 10_000 < taken < 500_000
+
+
+def test_node_survives_damaged_states_and_contexts() -> None:
+    """The damage is inside the states, which the rest of a request seldom gets as far as."""
+    rng, node, taken = random.Random(4), Served(NODES[1], with_fast_path=True), Counter()
+    states = [random_state(rng, State()) for _ in range(100)]
+    states += [random_state(rng, decode(one)) for one in states]
+    for number in range(200_000):
+        held, other = (states[rng.choice((0, 100)) + number % 100] for _ in range(2))
+        held = damaged(rng, held, 300).tobytes() if rng.random() < 0.2 else held
+        node.maps[PARTITIONS[0]][MERGED_KEYS[0]] = held
+        if number % 2:
+            state = damaged(rng, other, 300).tobytes()
+            message = Merge(MERGED_KEYS, PARTITIONS, [state], rng.choice((b"", NODES[0])))
+        else:
+            context = damaged(rng, clock_of(other), 300).tobytes()
+            message = Mint(MERGED_KEYS, PARTITIONS, [b"v"], [context], [rng.randbytes(16)], [0])
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        is_taken = node.fast_path.take(array("B", frame_of(1, message)[HEADER_BYTES:]))
+        node.fast_path.end()
+        taken[type(message)] += is_taken
+        assert not is_taken or is_canonical(node.maps[PARTITIONS[0]][MERGED_KEYS[0]])
+    assert all(5000 < count < 95_000 for count in taken.values()), taken
+
+
+def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, taken, cluster = random.Random(5), Counter(), Cluster(clock, with_fast_path=True)
+        fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
+        fast_path.begin(clock.now, 50)
+        compiled, states = fast_path._compiled, [random_state(rng, State()) for _ in range(100)]
+        token = cluster.server.coordinator.routing.contexts.seal(b"key", clock_of(states[0]))
+        put = ClientPut([b"key"], [b"v"], [token], [bytes(16)], [5])
+        requests = [
+            pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:]
+            for one in (put, ClientGet([b"key"]))
+        ]
+        for _ in range(20_000):
+            payload = damaged(rng, requests[0], 300)
+            if compiled.submit_payload(lambda *_: handle, payload):
+                taken["put"] += 1
+                assert msgpack.unpackb(payload)[5] in ([token], [None], [b""])
+            assert compiled.submit_payload(lambda *_: handle, requests[1])
+            compiled.end()
+            cluster.gather_all()
+            for node, _, call, _ in cluster.waiting:
+                state = rng.choice(states)
+                state = damaged(rng, state, 300).tobytes() if rng.random() < 0.4 else state
+                reply = array("B", pack((call, Fetched.KIND, [state], True))[HEADER_BYTES:])
+                taken["reply"] += compiled.take(fast_path._indexes[node], reply)
+            compiled.hand_over()
+            compiled.end()
+            taken["delayed"] += len(compiled.stale_reads()[0])
+            cluster.waiting.clear()
+            cluster.said.clear()
+        assert all(500 < count < 59_000 for count in taken.values()), taken
+
+    asyncio.run(scenario())
 
 
 def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811

@@ -6,6 +6,7 @@ import random
 import tracemalloc
 from array import array
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -25,6 +26,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA, STATE, is_delta
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of, is_simple
 from dynamo_ray.native import ENVIRONMENT, CompiledHasher, compiled_node, module, new_map
 from dynamo_ray.server.node_storage import size_of
@@ -465,8 +467,9 @@ def test_maps_match_the_log_if_an_allocation_fails() -> None:
         node.ask(frame_of(1, mint_of(keys[:4], partitions[:4], b"before")))
         known = Merge(keys[:1], partitions[:1], [node.maps[partitions[0]][keys[0]]])
         mints = [mint_of(keys, partitions, value) for value in (b"one", b"two", b"two")]
-        copied = Merge(every[12:], where[12:], states)
-        messages = copied, mints[0], Fetch(keys, partitions), *mints[1:], known
+        sibling = replace(mint_of(keys, partitions, b"sibling"), contexts=[CONCURRENT] * 12)
+        copied = Merge(every[12:], where[12:], states, hint_for=NODES[2])
+        messages = copied, mints[0], sibling, Fetch(keys, partitions), *mints[1:], known
         payloads = [frame_of(3, message)[HEADER_BYTES:] for message in messages]
         logged, done = [dict(of) for of in node.maps], None
         node.fast_path.begin(RING, NOW_MS, WALL_MS)
@@ -489,6 +492,8 @@ def test_maps_match_the_log_if_an_allocation_fails() -> None:
                 logged[at][key] = after
             FrameReader().feed(done[0] + done[2])
         assert node.maps == logged, failing
+        hinted = {key for key, at in zip(every[12:], where[12:], strict=True) if key in logged[at]}
+        assert node.replica.hints.of_key.keys() == hinted, failing
         failed.append(has_failed)
         if failing > 10 and not any(failed[-10:]):
             break

@@ -5,13 +5,19 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
+from typing import Any
 
 import pytest
 
 from dynamo_ray.core.coordination import concurrency_limit, fairness
+from dynamo_ray.core.messages.messages import Persist
 from dynamo_ray.core.replica import key_index
+from dynamo_ray.core.versions.deltas import is_delta
+from dynamo_ray.core.versions.version import siblings
 from dynamo_ray.native import module
 from dynamo_ray.sim import soak as soaking
 from dynamo_ray.sim.clients import Worker
@@ -19,6 +25,7 @@ from dynamo_ray.sim.faults import Fault, draw_tape
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.sim.soak import soak
+from dynamo_ray.sim.witness import Witness
 
 
 @pytest.mark.timeout(0)
@@ -60,6 +67,30 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
                 used = [one.lease.chunks for one in run.world.processes if one.lease is not None]
                 assert any(used) == leases
         assert seen[0] == seen[1] == seen[2]
+
+
+@pytest.mark.skipif(module() is None, reason="the fast path is not built")
+@pytest.mark.parametrize("leases", [False, True])
+def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
+    monkeypatch: pytest.MonkeyPatch, leases: bool
+) -> None:
+    seen, submit = Counter[str](), Witness.on_submit
+
+    def on_submit(witness: Witness, batch: Sequence[Persist]) -> Any:
+        for record in batch:
+            if type(record.keys).__name__ == "Column":  # the C code made it
+                seen["hints"] += any(record.hints)
+                seen["deltas"] += any(map(is_delta, record.states))
+                seen["siblings"] += any(siblings(one) > 1 for one in record.states)
+        return submit(witness, batch)
+
+    monkeypatch.setattr(Witness, "on_submit", on_submit)
+    plan = Plan(nodes=5, clients=4, operations=40, keys=3, styles=("mixed",) * 3, native=True)
+    tape = [Fault("crash", "n2", 100_000, 3_000_000)]
+    for seed in range(2):
+        result = run_seed(seed, replace(plan, leases=leases), tape)
+        assert result.ok, result.report()
+    assert min(seen.values()) > 2, seen
 
 
 def test_gracefully_stopped_members_recover_complete_logs() -> None:

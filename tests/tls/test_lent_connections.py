@@ -74,6 +74,21 @@ class TestLeases:
 
         run(scenario())
 
+    def test_contexts_siblings_and_large_values_are_served_in_c(self, tmp_path):
+        async def scenario():
+            async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+                client = await cluster.connect(w=3, r=3)
+                for size in (10, 40_000, 900_000):
+                    context = (await client.get(b"key")).context
+                    values = {os.urandom(size), os.urandom(size)}
+                    for value in values:
+                        await client.put(b"key", value, context)
+                    assert set((await client.get(b"key")).values) == values
+                metrics = cluster.coordinators["c1"].metrics()
+                assert dict(metrics["dynamo_fast_path_operations_total"])["put"] >= 4
+
+        run(scenario())
+
     def test_short_write_in_the_middle_of_a_record(self, with_peer, monkeypatch):
         @with_peer
         async def _(peer, there):
