@@ -568,6 +568,8 @@ class AsyncClient:
         self, items: Mapping[Key, bytes | None], options: BatchOptions
     ) -> dict[Any, DynamoError]:
         """Return the errors of those plain writes among `items` that `_check_plain` refuses."""
+        if self._opened.keys().isdisjoint(keys_bytes(list(items))):  # much quicker than the rest
+            return {}
         keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]
         checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
         outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)

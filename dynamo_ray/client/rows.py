@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import os
 from bisect import bisect_right
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from inspect import iscoroutinefunction
 from itertools import accumulate
 from operator import add, index
@@ -61,9 +62,23 @@ def key_bytes(key: Key) -> bytes:
 
 
 def keys_bytes(keys: Sequence[Key]) -> Sequence[bytes]:
-    if types_of(keys) == {bytes}:
+    types = types_of(keys)
+    if types == {bytes}:
         return keys  # type: ignore[return-value]
+    if types == {str}:
+        with suppress(UnicodeEncodeError):
+            return list(map(str.encode, keys))  # type: ignore[arg-type]
     return [key if type(key) is bytes else key_bytes(key) for key in keys]
+
+
+def _are_plain_keys(keys: Collection[Any]) -> bool:
+    """Return whether all keys are bytes or all are valid str, without Python code for each."""
+    types = types_of(keys)
+    if types == {str}:
+        with suppress(UnicodeEncodeError):
+            "".join(keys).encode()
+            return True
+    return types == {bytes}
 
 
 def value_bytes(value: Any) -> bytes:
@@ -120,7 +135,9 @@ def put_columns(
 ) -> Columns:
     known = check_per_key("contexts", contexts, keys)
     count = len(keys)
-    seen = [_checked_context(known.get(key)) for key in keys] if known else [None] * count
+    seen = list(map(known.get, keys)) if known else [None] * count
+    if known and not types_of(seen) <= {bytes, NoneType}:
+        seen = list(map(_checked_context, seen))
     return keys_bytes(keys), values, seen, _new_put_ids(count), [ttl_ms_of(ttl_s)] * count
 
 
@@ -172,7 +189,7 @@ def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
 
 def valid_keys(keys: Iterable[Key]) -> Checked:
     """Validate keys, and drop duplicates. Return (valid keys with None values, errors by key)."""
-    if isinstance(keys, list) and types_of(keys) == {bytes}:  # the usual case
+    if isinstance(keys, list) and _are_plain_keys(keys):  # the usual case
         return dict.fromkeys(keys), {}
     return valid_items(distinct_keys(keys))
 
@@ -200,7 +217,7 @@ def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key,
 
 def valid_items(items: Mapping[Any, Any]) -> Checked:
     """Validate keys and values, allowing None values. Return (valid items, errors by key)."""
-    if types_of(items) == {bytes} and types_of(items.values()) <= {bytes, NoneType}:
+    if _are_plain_keys(items) and types_of(items.values()) <= {bytes, NoneType}:
         return items, {}
     valid: dict[Key, bytes | None] = {}
     invalid: dict[Any, DynamoError] = {}
@@ -216,7 +233,7 @@ def valid_items(items: Mapping[Any, Any]) -> Checked:
 def valid_puts(items: Mapping[Key, Any]) -> Checked:
     items = items_of(items)
     value_types = types_of(items.values())
-    if value_types == {bytes} == types_of(items):  # the usual case
+    if value_types == {bytes} and _are_plain_keys(items):  # the usual case
         return dict(items), {}  # the caller may change its mapping during the call
     invalid: dict[Any, DynamoError] = {}
     if NoneType in value_types:

@@ -17,7 +17,7 @@
 #include "frames.h"
 #include "guest.h"
 
-enum { READ_BYTES = 2 * RECORD_BYTES, MAX_REPLY_BYTES = 1 << 19, MAX_SOCKETS = 64 };
+enum { READ_BYTES = 2 * RECORD_BYTES, MAX_REPLY_BYTES = 1 << 22, MAX_SOCKETS = 64 };
 /* After a pause of this length, check that the connection is still open before sending. */
 static const double IDLE_S = 0.001;
 
@@ -43,10 +43,20 @@ static SocketState peek(int fd) {
     return got > 0 ? HAS_DATA : got < 0 && would_block() ? QUIET : CLOSED;
 }
 
+/* Return how many bytes of a frame's header or payload are still to come, or 0 if the frame is
+ * complete or must be left to the event loop. */
+static size_t missing_bytes(const Buffer *in) {
+    if (in->size < FRAME_HEAD) return FRAME_HEAD - in->size;
+    size_t length = read_u32(in->ptr + 4), held = in->size - FRAME_HEAD;
+    bool is_ours = memcmp(in->ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0;
+    return is_ours && length <= MAX_REPLY_BYTES && held < length ? length - held : 0;
+}
+
 /* Append the socket's input to `sender->in`. */
 static SocketState read_input(Sender *sender) {
     Buffer *in = &sender->in;
-    uint8_t *pos = reserve(in, READ_BYTES);
+    /* With room for the whole frame, the buffer grows only once, and is kept if it can be. */
+    uint8_t *pos = reserve(in, missing_bytes(in) + READ_BYTES);
     if (pos == NULL) return CLOSED;
     ssize_t got = receive_plain(sender->loan.fd, sender->loan.cipher, pos, in->cap - in->size);
     if (got <= 0) return got < 0 && would_block() ? QUIET : CLOSED;
@@ -134,13 +144,6 @@ static bool receive_as_guest(Sender *sender, double *now) {
     return rc == 1 || sender->in.size > 0;
 }
 
-static bool needs_more(const Buffer *in) {
-    if (in->size < FRAME_HEAD) return true;
-    size_t length = read_u32(in->ptr + 4);
-    return memcmp(in->ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0 && length <= MAX_REPLY_BYTES &&
-           in->size - FRAME_HEAD < length;
-}
-
 /* Return the result, or NULL if the event loop must continue the operation, or on error. */
 static PyObject *await_reply(Sender *sender) {
     double now;
@@ -148,7 +151,7 @@ static PyObject *await_reply(Sender *sender) {
         if (!(sender->local != NULL ? receive_as_guest : receive)(sender, &now)) return NULL;
         sender->loan.chunks++;
         sender->loan.arrived_at = now;
-    } while (needs_more(&sender->in));
+    } while (missing_bytes(&sender->in) > 0);
     Slice payload = frame_payload(sender->in.ptr, sender->in.size);
     if (payload.ptr == NULL || FRAME_HEAD + payload.size != sender->in.size) return NULL;
     PyObject *result = decode_reply(sender, payload);

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-import threading
-from contextlib import contextmanager
 from itertools import count
 
 import pytest
@@ -15,7 +13,7 @@ from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, encode
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.native import module
-from tests.client.test_direct import setup  # noqa: F401
+from tests.client.test_direct import blocked_loop, setup  # noqa: F401
 from tests.client.test_single_requests import PUT_DONE
 
 # ruff: noqa: F811
@@ -33,18 +31,6 @@ HELD = encode(
 def answer(setup, put_reply=lambda: PUT_DONE):
     found = GetDone([HELD], [b"seal"], False)
     setup.coordinator.answer = lambda asked: found if isinstance(asked, ClientGet) else put_reply()
-
-
-@contextmanager
-def blocked_loop(setup):
-    is_blocked, may_run, has_run = threading.Event(), threading.Event(), threading.Event()
-    setup.inner.background.soon(lambda: (is_blocked.set(), may_run.wait(20), has_run.set()))
-    assert is_blocked.wait(20)
-    try:
-        yield
-        assert not has_run.is_set(), "the call waited for the event loop"
-    finally:
-        may_run.set()
 
 
 def test_update_needs_no_event_loop_and_keeps_options_context_and_expiry(setup):

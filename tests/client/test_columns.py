@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.client import rows
+from dynamo_ray.errors import WrongTypeError
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 
@@ -112,3 +113,17 @@ def test_missing_values_count_as_zero_bytes(monkeypatch: pytest.MonkeyPatch, of:
         3,
     ]
     assert rows.size_of(([b"ab", b"c"], [None, b"defg"], [b"not counted"])) == 7
+
+
+def test_batch_of_text_keys_fails_only_those_that_cannot_be_encoded() -> None:
+    keys = ["é", "\ud83d", "\ude00"]  # the halves of a surrogate pair
+    for valid, invalid in (rows.valid_keys(keys), rows.valid_puts(dict.fromkeys(keys, b""))):
+        assert rows.keys_bytes(list(valid)) == ["é".encode()]
+        assert list(invalid) == keys[1:]
+
+
+def test_each_context_of_a_batch_goes_with_its_key_and_must_be_bytes() -> None:
+    keys, values = ["a", "b", "c"], [b""] * 3
+    assert rows.put_columns(keys, values, {"c": b"3", "a": b""}, None)[2] == [b"", None, b"3"]
+    with pytest.raises(WrongTypeError, match="a context must be bytes"):
+        rows.put_columns(keys, values, {"a": b"1", "b": "2"}, None)

@@ -11,6 +11,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -118,25 +119,41 @@ def answer_with_key(message):
     return PutDone([message.keys[0]])
 
 
-def test_operations_need_no_event_loop(setup):
-    is_blocked, may_run = threading.Event(), threading.Event()
-    setup.inner.background.soon(lambda: (is_blocked.set(), may_run.wait(20)))
+@contextmanager
+def blocked_loop(setup):
+    is_blocked, may_run, has_run = threading.Event(), threading.Event(), threading.Event()
+    setup.inner.background.soon(lambda: (is_blocked.set(), may_run.wait(20), has_run.set()))
     assert is_blocked.wait(20)
     try:
+        yield
+        assert not has_run.is_set(), "the call waited for the event loop"
+    finally:
+        may_run.set()
+
+
+def test_operations_need_no_event_loop(setup):
+    with blocked_loop(setup):
         client, one = setup.client, setup.coordinator
         assert client.put("clé", b"value", ttl_s=2).context == b"context"
         assert client.with_options(w=3).delete("key", b"seen", strict=True).context == b"context"
         one.answer = lambda message: GetDone([None], [b"seal"], True)
         assert client.with_options(r=3, resolver=max).get("key", r=1).degraded
-        assert not may_run.is_set() and setup.inner.background.thread.is_alive()
         assert setup.requests.sender.latencies()[0] >= 3
-    finally:
-        may_run.set()
     put, delete, get = one.asked
     assert (put.keys, put.values, put.ttls_ms) == (["clé".encode()], [b"value"], [2000])
     assert (delete.values, delete.contexts) == ([None], [b"seen"])
     assert (delete.options, get.options) == (RequestOptions(3, True), RequestOptions(1, False))
     assert one.expires_ms[-1] / 1000 - time.monotonic() == pytest.approx(2.0, abs=1.5)
+
+
+@pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")
+def test_long_reply_needs_no_event_loop_unless_it_is_very_long(setup):
+    state = os.urandom(5 << 20)
+    setup.coordinator.answer = lambda asked: GetDone([state[: int(asked.keys[0])]], [b"s"], False)
+    with blocked_loop(setup):
+        for size in (100_000, 1_000_000, 10, 2 << 20, 10):
+            assert setup.client.get(str(size))._state == state[:size]
+    assert setup.client.get(str(len(state)))._state == state
 
 
 def test_exact_get_is_the_same_on_both_paths(setup):

@@ -29,7 +29,7 @@ from dynamo_ray.core.crdt.names import BLOCK, reserved_dot
 from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, merge, removal
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
-from dynamo_ray.core.versions.version import decode_clock
+from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.errors import (
     BadRequestError,
     DynamoError,
@@ -148,7 +148,7 @@ class _Change:
                 context = await self._put(header(self._kind), CONCURRENT)
             except OperationTimeoutError as error:  # a reservation alone changes nothing
                 raise OperationTimeoutError(error.required, error.received, False) from None
-            if (dot := reserved_dot(decode_clock(context[CLOCK_AT:]))) is not None:
+            if (dot := reserved_dot(decode_state(context[CLOCK_AT:]).clock)) is not None:
                 return Reservation(dot, context)
         raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")
 
