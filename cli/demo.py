@@ -196,6 +196,11 @@ def _show(measures: Measurements) -> None:
         ),
         ("siblings", f"{found.siblings} concurrent lists, merged to {found.merged_items} items"),
         (
+            "fast path",
+            f"{found.fast_path_puts:,} of {found.puts:,} puts "
+            f"({found.fast_path_puts / max(found.puts, 1):.1%}) were served in C",
+        ),
+        (
             "load",
             f"{found.bytes / max(found.load_s, 1e-3) / 1e6:,.1f} MB/s, "
             f"{found.objects / max(found.load_s, 1e-3):,.0f} objects/s",

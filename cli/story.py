@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.client.bulk_write import Refusal
 
 from . import render
+from .fast_path_share import put_counts
 from .inputs import FolderSource
 from .items import SizeLimits
 from .status import WHERE
@@ -61,6 +62,8 @@ class Measurements:
     cart: list[str] = field(default_factory=list)  # the shared set, once the killed node is back
     siblings: int = 0
     merged_items: int = 0
+    puts: int = 0  # counted per key, by the coordinators' metrics
+    fast_path_puts: int = 0
     start_s: float = 0.0
     load_s: float = 0.0
     compare_s: float = 0.0
@@ -115,6 +118,7 @@ class DemoScript:
             await self._compare(client)
             await self._read_cart(client)
             await self._resolve_conflict(client)
+            self.measures.fast_path_puts, self.measures.puts = await put_counts(client, self._token)
         finally:
             if watcher is not None:
                 watcher.cancel()
@@ -161,21 +165,29 @@ class DemoScript:
             yield batch
 
     async def _put(self, client: AsyncClient, batch: dict[Any, bytes]) -> None:
-        from dynamo_ray.errors import BatchError
-
-        started = time.monotonic()
-        written: Any = batch
-        try:
-            await client.put_many(batch)
-        except BatchError as error:
-            written = error.results
-            self._record_failures(error.failures)
-        pause = time.monotonic() - started
-        self.measures.longest_pause_s = max(self.measures.longest_pause_s, round(pause, 4))
-        self.measures.requests += len(batch)
+        """Write the batch as Dynamo's clients do: get each key, then put it with its context."""
+        found = await self._results(client.get_many(batch), len(batch))
+        contexts = {key: one.context for key, one in found.items()}
+        values = {key: batch[key] for key in contexts}
+        written = await self._results(client.put_many(values, contexts=contexts), len(values))
         self.measures.objects += len(written)
         self.measures.bytes += sum(len(batch[key]) for key in written)
         self._sums.update((key, sha256(batch[key]).digest()) for key in written)
+
+    async def _results(self, call: Awaitable[Any], keys: int) -> Any:
+        """Await one of the writer's batch calls, measure it, and return its successful results."""
+        from dynamo_ray.errors import BatchError
+
+        self.measures.requests += keys
+        started = time.monotonic()
+        try:
+            results = await call
+        except BatchError as error:
+            results = error.results
+            self._record_failures(error.failures)
+        pause = time.monotonic() - started
+        self.measures.longest_pause_s = max(self.measures.longest_pause_s, round(pause, 4))
+        return results
 
     def _record_failures(self, failures: Mapping[Any, Exception]) -> None:
         self.measures.failed_requests += len(failures)
@@ -340,7 +352,7 @@ class DemoScript:
 
         other = await self._connect()
         try:
-            await client.put(WISHES, _as_list("book"))
+            await client.put(WISHES, _as_list("book"), (await client.get(WISHES)).context)
             mine, theirs = await client.get(WISHES), await other.get(WISHES)
             await asyncio.gather(
                 client.put(WISHES, _as_list("book", "lamp"), mine.context),
@@ -353,7 +365,7 @@ class DemoScript:
         both = " and ".join(value.decode() for value in found.values)
         self._narrator.step(f"two writers replaced one plain value at once; both survive: {both}")
         await client.update(WISHES, lambda value: value, resolver=union_of_sets)
-        merged = (await client.get(WISHES)).value or b"[]"
+        merged = (await client.get(WISHES)).resolved(union_of_sets) or b"[]"
         self.measures.merged_items = len(json.loads(merged))
         self._narrator.step(f"a resolver merged them: {merged.decode()}")
 

@@ -92,6 +92,21 @@ _CLIENTS = (
         "s",
         "If one node is far above the others, that node or its disk is slow.",
     ),
+    Panel(
+        "Share of operations on the fast path",
+        {
+            "{{op}}": f"{_rate('dynamo_fast_path_operations_total', 'op')}"
+            f" / ({_rate('dynamo_operations_total', 'op')} > 0)"
+        },
+        "percentunit",
+        "The other operations run in Python, and take several times as much CPU time.",
+    ),
+    Panel(
+        "Requests on the fast path of storage nodes",
+        {"{{kind}}": _rate("dynamo_node_fast_path_requests_total", "kind")},
+        "ops",
+        "A put is one mint and a merge for each further copy. A get is one fetch for each owner.",
+    ),
 )
 _COPIES = (
     Panel(

@@ -19,7 +19,9 @@ import pytest
 
 from cli import demo as stage
 from cli.story import DemoScript, Measurements, Narrator
+from dynamo_ray import CONCURRENT
 from dynamo_ray.errors import BatchError, UnavailableError
+from dynamo_ray.native import module
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.server.loopback import Loopback, run
 
@@ -75,6 +77,9 @@ def test_demo_kills_node_and_loses_no_write(tmp_path: Path) -> None:
     assert measured["most_hints"] > 0
     assert (measured["siblings"], measured["merged_items"]) == (2, 3)
     assert measured["cart"] == ["bread", "milk"]
+    assert measured["puts"] > measured["objects"]
+    # Python takes over the requests that meet the kill, or that are late on a busy machine.
+    assert (measured["fast_path_puts"] > measured["puts"] / 2) == (module() is not None)
     assert running(mark) == [] and list(tmp_path.glob("dynamo-ray-demo-*")) == []
 
 
@@ -199,6 +204,30 @@ def test_demo_removes_an_item_while_an_owner_that_holds_it_is_away(tmp_path: Pat
 
     run(scenario())
     assert (story.measures.cart, story.measures.failed_requests) == (["bread", "milk"], 1)
+
+
+def test_demo_puts_with_the_context_of_its_get(tmp_path: Path) -> None:
+    story = DemoScript([], "", TREE, 1, Narrator(0.0))
+
+    async def scenario() -> set[bytes]:
+        async with Loopback(tmp_path) as cluster:
+            await cluster.settled()
+            client = await cluster.connect()
+            await client.put(b"file", b"seen", w=3)
+
+            async def get_and_be_overtaken(keys: Any) -> Any:
+                found = await client.get_many(keys)
+                await client.put(b"file", b"unseen", CONCURRENT, w=3)
+                return found
+
+            overtaken: Any = SimpleNamespace(
+                get_many=get_and_be_overtaken, put_many=client.put_many
+            )
+            await story._put(overtaken, {b"file": b"new"})
+            return set((await client.get(b"file", r=3)).values)
+
+    assert run(scenario()) == {b"unseen", b"new"}
+    assert (story.measures.requests, story.measures.objects) == (2, 1)
 
 
 def test_demo_comparison_detects_lost_and_altered_writes() -> None:
