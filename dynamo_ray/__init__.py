@@ -1,12 +1,14 @@
 """dynamo_ray: a highly available, replicated key-value store that runs inside a Ray cluster.
 
     cluster = dynamo_ray.start("carts", nodes=5, n=3, r=2, w=2)
-    client = dynamo_ray.connect("carts")
-    client.put("cart:14075", b"...")
+    client = dynamo_ray.connect("carts", resolver=dynamo_ray.union_of_sets)
+    found = client.get("cart:14075")
+    client.put("cart:14075", b'["milk"]', context=found.context)
     client.get("cart:14075").value
 
 It follows Amazon's Dynamo (SOSP 2007): every key is on N nodes, there is no leader, writes are
-accepted as long as W nodes are reachable, and conflicting values are kept as siblings.
+accepted as long as W nodes are reachable, and conflicting values are kept as siblings, which the
+client's resolver merges.
 
 Public names are imported lazily, so a program that only reads and writes loads neither Ray nor
 Arrow.

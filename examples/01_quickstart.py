@@ -16,7 +16,8 @@ def main() -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("quickstart", nodes=3, data_dir=folder) as cluster,
-        cluster.connect() as client,
+        # A key can have several concurrent values. The resolver chooses the one to return.
+        cluster.connect(resolver=dynamo_ray.last_write_wins) as client,
     ):
         client.put("cart:14075", b'["book"]')
         found = client.get("cart:14075")

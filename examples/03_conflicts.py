@@ -65,7 +65,7 @@ def with_a_resolver(phone: Client, laptop: Client) -> None:
 
     # `update` reads the key, resolves the conflict, applies the change and writes it back.
     phone.update("cart:2", add_a_pen, resolver=most_of_each)
-    print("merged      :", laptop.get("cart:2").value)
+    print("merged      :", laptop.get("cart:2").resolved(most_of_each))
 
     # A client can also resolve conflicts in every read.
     casual = laptop.with_options(resolver=dynamo_ray.last_write_wins)
