@@ -16,9 +16,10 @@ from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.messages import Mint, Persist
-from dynamo_ray.core.node.node import Node, Out
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
+from dynamo_ray.core.replica.replica import MintedRow, Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.server import coordinator as coordinators
 from dynamo_ray.server import feature_levels, snapshots
@@ -69,6 +70,7 @@ def _replace(where: Any, functions: dict[str, Any]) -> None:
 def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     plan = cluster.plan
     yield Node, _machine(cluster)
+    yield Replica, _mints(cluster)
     yield NodeStorage, _log(cluster)
     yield NodeServer, _servers(cluster)
     yield snapshots, _snapshots(cluster)
@@ -113,17 +115,6 @@ def _current_node(cluster: SimCluster) -> NodeHost:
 
 
 def _machine(cluster: SimCluster) -> dict[str, Any]:
-    original = Node.on_request
-
-    def on_request(self: Node, to: Any, message: Any, *more: Any) -> list[Out]:
-        if not isinstance(message, Mint):
-            return original(self, to, message, *more)
-        witness = _current_node(cluster).witness
-        before = witness.states(message)
-        out = original(self, to, message, *more)
-        witness.record_mints(message, before)
-        return out
-
     def reporting(name: str, event: str) -> Any:
         action = getattr(Node, name)
 
@@ -135,10 +126,19 @@ def _machine(cluster: SimCluster) -> dict[str, Any]:
         return on_event
 
     events = {"on_published": "published", "on_granted": "granted", "on_votes_synced": "voted"}
-    return {
-        "on_request": on_request,
-        **{name: reporting(name, one) for name, one in events.items()},
-    }
+    return {name: reporting(name, one) for name, one in events.items()}
+
+
+def _mints(cluster: SimCluster) -> dict[str, Any]:
+    original = Replica._mint_one
+
+    def mint_one(self: Replica, mint: Mint, row: int, *more: Any) -> MintedRow:
+        states, key = self.maps[mint.partitions[row]], mint.keys[row]
+        before, minted = states.get(key), original(self, mint, row, *more)
+        _current_node(cluster).witness.record_mint(mint, row, before, states.get(key))
+        return minted
+
+    return {"_mint_one": mint_one}
 
 
 def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
@@ -172,15 +172,14 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
             super().take_back(longest_s, deferred, began)
 
         def _take_watched(self, payload: memoryview) -> bool:
-            message = decode_mint(payload)
-            if message is None:
-                return bool(self._take(payload))
-            witness = _current_node(cluster).witness
-            before = witness.states(message)
             is_taken = bool(self._take(payload))
             if is_taken:
-                witness.record_mints(message, before)
+                self._on_taken(payload)
             return is_taken
+
+        def _on_taken(self, payload: memoryview) -> None:
+            if (mint := decode_mint(payload)) is not None:
+                _current_node(cluster).witness.record_fast_mints(mint, self._compiled.path.changes)
 
         def _take_each(self, chunk: bytes) -> int:
             at = 0
@@ -189,13 +188,9 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
                 if end > len(chunk):
                     break
                 frame = bytes(chunk[at:end])
-                message = decode_mint(memoryview(frame)[HEADER_BYTES:])
-                witness = _current_node(cluster).witness
-                before = witness.states(message) if message is not None else []
                 if not self._take_all(frame):
                     break
-                if message is not None:
-                    witness.record_mints(message, before)
+                self._on_taken(memoryview(frame)[HEADER_BYTES:])
                 at = end
             return at
 

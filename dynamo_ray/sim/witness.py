@@ -171,17 +171,16 @@ class Witness:
                 text = f"{self._host.name} recovered a state of {key!r} that it never logged"
                 self._host.violation("recovery", text)
 
-    def states(self, message: Mint) -> list[bytes | None]:
-        maps = self._host.replica.maps
-        rows = zip(message.partitions, message.keys, strict=True)
-        return [maps[partition].get(key) for partition, key in rows]
+    def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
+        """Record one put of a request, given its key's states before and after it."""
+        host, put = self._host, (mint.keys[row], mint.put_ids[row], mint.contexts[row])
+        host.history.on_minted(host.name, host.now_us, *put, before, after)
 
-    def record_mints(self, message: Mint, before: list[bytes | None]) -> None:
-        host = self._host
-        after = self.states(message)
-        rows = zip(message.keys, message.put_ids, message.contexts, before, after, strict=True)
-        for key, put_id, context, old, new in rows:
-            host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
+    def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:
+        """Record the puts of a request that has made the last of the fast path's changes."""
+        rows = list(zip(changes.before, changes.after, strict=True))[-len(mint.keys) :]
+        for row, (before, after) in enumerate(rows):
+            self.record_mint(mint, row, before, after)
 
     def record_leased_mints(self, changes: FastChanges) -> None:
         """Record the mints among the changes that a lease made for the current chunk of input."""

@@ -1511,7 +1511,7 @@ GUARDS = (
         "bounded-clocks",
         "a writer id is pruned from a key's clock only if all owners hold the same state",
         owners_not_asked,
-        replace(PRUNING, strict_share=1.0),
+        replace(PRUNING, nodes=3, strict_share=1.0),
         one_owner_crashes_and_another_is_cut_off,
         ("no_breach", "nothing_revived"),
     ),
