@@ -25,7 +25,7 @@ help:
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
 	@echo 'make sanitize      run the tests of the C code with assertions, ASan and UBSan'
-	@echo 'make bench         compare performance with other stores (about 10 minutes)'
+	@echo 'make bench         compare performance with other stores (about 12 minutes)'
 	@echo 'make chaos         inject faults into the store and into Ray under load (10 minutes)'
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
@@ -63,6 +63,7 @@ lint: setup
 	@$(run) mypy
 
 bench: setup
+	@$(run) benchmarks.failover
 	@$(run) benchmarks
 	@$(run) benchmarks.exact
 

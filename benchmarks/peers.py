@@ -135,16 +135,10 @@ class Redis:
     _wait = ("WAIT", 1, 1000)
 
     async def start(self) -> None:
-        try:
-            import redis
-            import redis.asyncio
-            import redis.utils
-        except ImportError:
-            raise Missing("pip install redis") from None
-        if shutil.which("redis-server") is None:
-            raise Missing("apt-get install redis-server")
-        if self.parses_in_c and not redis.utils.HIREDIS_AVAILABLE:
-            raise Missing("pip install hiredis")
+        require_redis(hiredis=self.parses_in_c)
+        import redis
+        import redis.asyncio
+
         # redis-py uses hiredis whenever it is installed, unless another parser is given.
         plain, waiting = redis.connection._RESP2Parser, redis.asyncio.connection._AsyncRESP2Parser
         parsers = {} if self.parses_in_c else {"parser_class": plain}
@@ -219,35 +213,57 @@ class RedisServers:
 
     def __init__(self, fsync: str) -> None:
         self._fsync = fsync
-        self._folder = Path(tempfile.mkdtemp(dir="/tmp"))
-        self._running: list[subprocess.Popen[bytes]] = []
+        self.folder = Path(tempfile.mkdtemp(dir="/tmp"))
+        self._running: dict[int, subprocess.Popen[bytes]] = {}
         self.ports: list[int] = []
 
     def start(self) -> None:
         for number in range(3):
             self.ports.append(free_port())
-            folder = self._folder / str(number)
-            folder.mkdir()
-            command = ["redis-server", "--port", str(self.ports[-1]), "--bind", "127.0.0.1"]
-            command += ["--dir", str(folder), "--save", "", "--repl-diskless-sync-delay", "0"]
-            command += ["--appendonly", "yes", "--appendfsync", self._fsync]
+            options = ["--save", "", "--repl-diskless-sync-delay", "0"]
+            options += ["--appendonly", "yes", "--appendfsync", self._fsync]
             if number:
-                command += ["--replicaof", "127.0.0.1", str(self.ports[0])]
-            self._running.append(
-                subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=_end_with_parent)
-            )
-            _until(lambda: _listening(self.ports[-1]), "redis-server to listen")
+                options += ["--replicaof", "127.0.0.1", str(self.ports[0])]
+            self.launch(self.ports[-1], *options)
+
+    def launch(self, port: int, *options: str) -> None:
+        """Start a redis-server that `stop` will end, and wait until it listens on `port`."""
+        folder = self.folder / str(port)
+        folder.mkdir()
+        place = ["--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
+        self._running[port] = subprocess.Popen(
+            ["redis-server", *options, *place],
+            stdout=subprocess.DEVNULL,
+            preexec_fn=_end_with_parent,
+        )
+        until(lambda: _listening(port), "redis-server to listen")
+
+    def kill(self, port: int) -> None:
+        """Send SIGKILL to the server on `port`."""
+        self._running[port].kill()
 
     def stop(self) -> None:
-        for server in self._running:
+        for server in self._running.values():
             server.terminate()
-        for server in self._running:
+        for server in self._running.values():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 server.wait(timeout=5)
                 continue
             server.kill()
             server.wait()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def require_redis(hiredis: bool) -> None:
+    """Raise Missing unless redis-py and redis-server are installed, and hiredis if asked for."""
+    try:
+        import redis.utils
+    except ImportError:
+        raise Missing("pip install redis") from None
+    if shutil.which("redis-server") is None:
+        raise Missing("apt-get install redis-server")
+    if hiredis and not redis.utils.HIREDIS_AVAILABLE:
+        raise Missing("pip install hiredis")
 
 
 def _end_with_parent() -> None:
@@ -270,7 +286,7 @@ def _listening(port: int) -> bool:
 
 
 def wait_for_replicas(client: Any) -> None:
-    _until(lambda: _online(client) == 2, "Redis replicas to be online")
+    until(lambda: _online(client) == 2, "Redis replicas to be online")
 
 
 def _online(client: Any) -> int:
@@ -278,7 +294,7 @@ def _online(client: Any) -> int:
     return sum(isinstance(v, dict) and v.get("state") == "online" for v in facts.values())
 
 
-def _until(condition: Any, what: str, seconds: float = 10) -> None:
+def until(condition: Any, what: str, seconds: float = 10) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:

@@ -1,0 +1,66 @@
+"""The benchmark's dynamo_ray: five storage nodes on Ray actors, with N=3 R=2 W=2."""
+
+from __future__ import annotations
+
+import os
+import signal
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import ray
+
+import dynamo_ray
+from benchmarks.five import five_nodes
+from dynamo_ray.actors import fleet, log_filter
+
+
+class Dynamo:
+    """A cluster and its blocking client, with default settings. No call is repeated."""
+
+    errors: tuple[type[Exception], ...] = (dynamo_ray.DynamoError,)
+
+    def __init__(self, cluster: dynamo_ray.Cluster, client: dynamo_ray.Client) -> None:
+        self._cluster, self._client = cluster, client
+        self._victim = cluster.status().nodes[-1]
+        self._actor = fleet.members(cluster.name, fleet.NODE)[self._victim.name]
+
+    def get(self, key: bytes) -> bytes:
+        found = self._client.get(key)
+        assert found.values, "a get has found no value"
+        return found.context
+
+    def put(self, key: bytes, value: bytes, context: bytes) -> None:
+        self._client.put(key, value, context)
+
+    def put_many(self, values: Mapping[bytes, bytes]) -> None:
+        self._client.put_many(values)
+
+    def get_many(self, keys: Sequence[bytes]) -> Any:
+        return self._client.get_many(keys)
+
+    def values_of(self, keys: Sequence[bytes]) -> list[Sequence[bytes | None]]:
+        found = self.get_many(keys)
+        return [found[key].values for key in keys]
+
+    def kill(self, role: str) -> None:
+        """Kill a storage node, which is the only `role`, and keep Ray from restarting it."""
+        log_filter.expect_members([self._victim.pid])
+        os.kill(self._victim.pid, signal.SIGKILL)
+        ray.kill(self._actor, no_restart=True)
+
+    def count_dead(self) -> int:
+        return sum(not node.pid for node in self._cluster.status().nodes)
+
+
+@contextmanager
+def dynamo_in(folder: Path) -> Iterator[Dynamo]:
+    """Run a new cluster, with its data under `folder`, for the duration of the block."""
+    with (
+        tempfile.TemporaryDirectory(dir=folder) as data,
+        five_nodes("failover", Path(data), n=3, r=2, w=2) as cluster,
+        cluster.connect() as client,
+    ):
+        yield Dynamo(cluster, client)
