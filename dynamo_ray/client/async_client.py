@@ -431,7 +431,7 @@ class AsyncClient:
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)
-        options = self._shared, reads, self._put_options.request, overall_s is None
+        options = id(self._shared.on_trace), reads, self._put_options.request, overall_s is None
         return options, overall_s, traffic.patience_s(timeout_s)
 
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:

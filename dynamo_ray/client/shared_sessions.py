@@ -23,6 +23,8 @@ from dynamo_ray.client.waits import SessionWaits
 
 
 class SharedSession:
+    on_trace: object = None  # the function that gets the traces of this session's requests
+
     def __init__(self, session: Session) -> None:
         self.session = session
         self.loop = asyncio.get_running_loop()

@@ -52,7 +52,7 @@ def traced(shared: SharedSession, trace: Any) -> SharedSession:
 class TracedSession(SharedSession):
     def __init__(self, shared: SharedSession, on_trace: TraceFunction) -> None:
         self.origin: SharedSession = shared.origin if isinstance(shared, TracedSession) else shared
-        self.session, self.loop = shared.session, shared.loop
+        self.session, self.loop, self.on_trace = shared.session, shared.loop, on_trace
         session = cast("Session", _RecordingSession(shared.session, on_trace))
         self.traffic = traffic = FlowControl(session, shared.loop)
         self.unfinished_claims = shared.unfinished_claims

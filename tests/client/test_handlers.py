@@ -49,6 +49,7 @@ USES = {
     "exact get": "assert client.exact.get('there').value is None",
     "put_many": "client.put_many({'a': b'1', 'b': b'2'})",
     "update": "client.update('count', lambda value: b'%d' % (int(value or 0) + 1))",
+    "add": "client.shared_set('set').add(1)",
     "keys": "list(client.keys('there'))",
     "connect": "dynamo_ray.connect(**where).get('there')",
     "close": "dynamo_ray.connect(**where).close()",

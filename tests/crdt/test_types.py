@@ -6,6 +6,7 @@ import enum
 import pickle
 import random
 from collections.abc import MutableMapping, MutableSet
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -51,6 +52,20 @@ def outcome(operation, target):
     except KeyError as error:
         return KeyError, error.args
     return None if result is target else result
+
+
+def test_changes_of_many_threads_are_combined_and_keep_their_order(client, key):
+    requests = []
+    shared = client.with_options(trace=requests.append).shared_set(key)
+
+    def work(number):
+        shared.update([number, -number])
+        shared.remove(-number)
+
+    with ThreadPoolExecutor(50) as pool:
+        list(pool.map(work, range(1, 501), timeout=50))
+    assert shared.read() == set(range(1, 501))
+    assert len(requests) < 2000  # two for each change, if none were combined
 
 
 def test_set_behaves_like_a_python_set(client, key):
