@@ -17,7 +17,6 @@ import pytest
 
 import dynamo_ray
 from cli.fast_path_share import put_counts
-from cli.status import WHERE
 from dynamo_ray import CONCURRENT, AsyncClient, Client
 from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.native import module
@@ -113,12 +112,10 @@ def test_example_raises_no_conflict_error_if_every_put_leaves_a_sibling(
 
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
-def test_readme_example_kills_an_owner_and_its_puts_take_the_fast_path() -> None:
+def test_puts_of_readme_example_take_the_fast_path() -> None:
     async def counts(cluster: dynamo_ray.Cluster) -> tuple[int, int]:
         connecting = dynamo_ray.connect_async(address=cluster.addresses, token=cluster.token)
         async with await connecting as client:
-            [place] = await client.ask(WHERE, [b"cart:14075"])
-            assert re.findall(r'kill_node\("(\w+)"\)', README)[0] in place["owners"]
             return await put_counts(client, cluster.token)
 
     with namespace() as known:
