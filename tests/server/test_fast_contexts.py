@@ -229,6 +229,21 @@ def test_older_difference_is_repaired_at_once(clock: Clock) -> None:
     on_both_paths(clock, story)
 
 
+@pytest.mark.parametrize("place", [0, 1])
+def test_owner_that_doubts_its_copy_does_not_count(clock: Clock, place: int) -> None:
+    def story(cluster: Cluster) -> None:
+        overtake(cluster)
+        cluster.nodes[OWNERS[2]].replica.doubted |= {PARTITION}
+        send(cluster, ClientGet((b"key",), RequestOptions(2, True)))
+        answered, first_two = len(cluster.answers), [OWNERS[0], OWNERS[2]]
+        deliver_to(cluster, first_two[place], first_two[1 - place])
+        assert len(cluster.answers) == answered
+        deliver_to(cluster, OWNERS[1])
+        assert cluster.answers[-1][1].states[0] is not None
+
+    on_both_paths(clock, story)
+
+
 def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) -> None:
     keys = [b"key %d" % number for number in range(3)]
 

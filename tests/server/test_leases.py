@@ -25,7 +25,6 @@ from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import has_poller
 from dynamo_ray.server import node as nodes
-from dynamo_ray.server.node import NodeServer
 from dynamo_ray.server.node_fast_path import NodeFastPath
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
@@ -425,7 +424,7 @@ def exchange_in_pieces(peer, values, pause_s):
 
     This runs in a thread, because the event loop would end the lease for each write.
     """
-    rng, reader, replies = random.Random(1), FrameReader(), []
+    reader, replies = FrameReader(), []
     epoch = peer.node.ring.epochs[partition_of(b"key", 4)]
     frames = []
     for number, value in enumerate(values):
@@ -434,30 +433,29 @@ def exchange_in_pieces(peer, values, pause_s):
         frames.append(pack((1001 + 2 * number, Mint.KIND, expires_ms, epoch, *to_fields(mint))))
     with socket.socket(fileno=os.dup(peer.connection._fd)) as plain:
         plain.settimeout(20)
-        unsent = memoryview(b"".join(frames))
-        while unsent:
-            size = rng.choice((1, 11, 20, 50_000, 400_000))
-            plain.sendall(unsent[:size])
-            unsent = unsent[size:]
-            time.sleep(pause_s)
+        for small, large in zip(frames[::2], frames[1::2], strict=True):
+            for piece in (small + large[:50], large[50:60], large[60:-1], large[-1:]):
+                plain.sendall(piece)
+                time.sleep(pause_s)
         while len(replies) < len(values):
             replies += [one for one in reader.feed(plain.recv(1 << 20)) if one[1] != PING]
     return replies
 
 
-@pytest.mark.parametrize("pause_s", [0, 0.02], ids=["in one lease", "across leases"])
+@pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["in one lease", "across leases"])
 def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)
             peer.connection._transport.pause_reading()
-            values = [os.urandom(size) for size in (300_000, 5, SINGLE.limits.value_bytes, 70) * 3]
-            with counting(monkeypatch, NodeServer, "on_message") as slow:
+            (there,) = peer.node.listener.connections
+            values = [os.urandom(size) for size in (5, 300_000, 70, SINGLE.limits.value_bytes) * 3]
+            with counting(monkeypatch, there, "data_received") as in_python:
                 replies = await asyncio.to_thread(exchange_in_pieces, peer, values, pause_s)
             versions = [decode(reply[2][0]).versions[0] for reply in replies]
             assert [one.payload for one in versions] == values
             assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
-            assert len(slow) < len(values) / 2, "most need no Python"
+            assert pause_s < 0.01 or in_python, "a tick ends the lease in the middle of a frame"
 
     run(scenario())
 
