@@ -47,7 +47,9 @@ static inline uint64_t read_u64(const uint8_t *pos) {
 }
 
 static inline void write_u32(uint8_t *pos, uint32_t number) {
-    for (int i = 3; i >= 0; i--, number >>= 8) pos[i] = (uint8_t)number;
+    const uint8_t bytes[4] = {(uint8_t)(number >> 24), (uint8_t)(number >> 16),
+                              (uint8_t)(number >> 8), (uint8_t)number};
+    memcpy(pos, bytes, sizeof bytes); /* compilers make one store of this, unlike of a loop */
 }
 
 static inline void write_u64(uint8_t *pos, uint64_t number) {

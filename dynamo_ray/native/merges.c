@@ -143,7 +143,7 @@ static bool may_change_marks(const Selection *selection, const State *held, cons
 
 /* Return whether both states are simple, and `other` is a later put by the same writer. */
 static bool is_next_put(const State *held, const State *other) {
-    return is_simple_state(held) && is_simple_state(other) &&
+    return held->is_simple && other->is_simple &&
            memcmp(held->writers, other->writers, WRITER_ID_SIZE) == 0 &&
            counter_of(held->writers) < counter_of(other->writers);
 }

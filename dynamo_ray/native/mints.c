@@ -47,7 +47,7 @@ static uint64_t expiry_of(uint64_t ttl_ms, uint64_t wall_ms) {
 enum { MAX_DOT_CLOCK = CLOCK_AT + WRITER_SIZE + EXTRA_DOT_SIZE };
 
 /* Write the clock that covers only the version's dot. */
-static State clock_of_dot(uint8_t clock[MAX_DOT_CLOCK], const NewVersion *version) {
+static Slice write_dot(uint8_t clock[MAX_DOT_CLOCK], const NewVersion *version) {
     bool has_gap = version->counter > 1;
     memcpy(clock, EMPTY_CLOCK, CLOCK_AT);
     write_u32(clock + WRITERS_AT, 1);
@@ -56,20 +56,37 @@ static State clock_of_dot(uint8_t clock[MAX_DOT_CLOCK], const NewVersion *versio
     write_u64(clock + CLOCK_AT + WRITER_ID_SIZE, has_gap ? 0 : 1);
     write_u32(clock + CLOCK_AT + WRITER_SIZE, 0);
     write_u64(clock + CLOCK_AT + WRITER_SIZE + 4, version->counter);
-    return state_of((Slice){clock, MAX_DOT_CLOCK - (has_gap ? 0 : EXTRA_DOT_SIZE)});
+    return (Slice){clock, MAX_DOT_CLOCK - (has_gap ? 0 : EXTRA_DOT_SIZE)};
+}
+
+/* Append the clock of `replaced` joined with the version's dot. Returns the index of the version's
+ * writer in it, or -1 on error. */
+static int64_t write_clock(Buffer *out, const NewVersion *version, const State *replaced) {
+    uint8_t clock[MAX_DOT_CLOCK];
+    Slice encoded = write_dot(clock, version);
+    bool is_next = replaced->writer_count == 1 && replaced->extra_count == 0 &&
+                   counter_of(replaced->writers) + 1 == version->counter &&
+                   memcmp(replaced->writers, version->writer, WRITER_ID_SIZE) == 0;
+    if (is_next) { /* a shortcut for most puts: the dot closes its own gap */
+        write_u32(clock + EXTRA_DOTS_AT, 0);
+        write_u64(clock + COUNTER_AT, version->counter);
+        return append_or_raise(out, clock, CLOCK_AT + WRITER_SIZE) ? 0 : -1;
+    }
+    State dot = state_of(encoded);
+    if (!join_clocks(out, replaced, &dot)) return -1;
+    State joined = state_of((Slice){out->ptr, out->size});
+    return (int64_t)find_writer(&joined, version->writer);
 }
 
 bool write_delta(Buffer *out, const NewVersion *version, const State *replaced) {
     const Row *put = version->put;
-    uint8_t dot_clock[MAX_DOT_CLOCK];
-    State dot = clock_of_dot(dot_clock, version);
     out->size = 0;
-    if (!join_clocks(out, replaced, &dot)) return false;
+    int64_t writer = write_clock(out, version, replaced);
+    if (writer < 0) return false;
     uint8_t *fields = reserve_or_raise(out, VERSION_SIZE + put->value.size);
     if (fields == NULL) return false;
-    State clock = state_of((Slice){out->ptr, out->size});
     write_u32(out->ptr + VERSIONS_AT, 1);
-    write_u32(fields, (uint32_t)find_writer(&clock, version->writer));
+    write_u32(fields, (uint32_t)writer);
     write_u64(fields + 4, version->counter);
     fields[KIND_IN_VERSION] = kind_of(put);
     write_u64(fields + WALL_IN_VERSION, version->wall_ms);

@@ -65,9 +65,12 @@ static void remove_hint(Node *node, size_t row) {
 
 /* Rule known-outcomes: keep a removed version's dot under its put id, to recognise a retry.
  * Returns 1, 0 if the put id is in use, or -1 on error. */
-static int remember_put(Node *node, const Version *removed) {
+static int remember_put(Node *node, const Row *row, const Version *removed) {
     Changes *changes = node->changes;
-    Key id = hash_key((Slice){put_id_of(removed), PUT_ID_SIZE});
+    Change *change = &changes->rows[changes->count - 1];
+    Slice put_id = {put_id_of(removed), PUT_ID_SIZE};
+    Key id = change->before == row->held ? (Key){put_id, row->held_put_hash} : hash_key(put_id);
+    assert(id.hash == hash_key(put_id).hash);
     uint8_t dot[DOT_SIZE];
     if (find_entry(node->young, id) != NULL) return 0;
     if (reserve_or_raise(&changes->put_ids, PUT_ID_SIZE) == NULL) return -1;
@@ -79,7 +82,7 @@ static int remember_put(Node *node, const Version *removed) {
         return -1;
     }
     append_bytes(&changes->put_ids, id.bytes);
-    changes->rows[changes->count - 1].removed_count++;
+    change->removed_count++;
     return 1;
 }
 
@@ -146,7 +149,7 @@ int apply_merge(Node *node, const Row *row, Block **entry, Slice delta, Slice hi
     change->old_hints = Py_XNewRef(hints);
     change->hints = Py_XNewRef(hints);
     for (size_t i = 0; rc == 1 && i < merge->removed_count; i++)
-        rc = remember_put(node, &merge->removed[i]);
+        rc = remember_put(node, row, &merge->removed[i]);
     return rc == 1 && hint_for.size && !add_hint(node, hint_for, merge->size) ? -1 : rc;
 }
 

@@ -58,13 +58,16 @@ static bool begin_changes(Node *node, Request *request) {
     return reserve_or_raise(&node->changes->records, bytes) != NULL;
 }
 
-/* Prefetch the index cells in which the put ids of the replaced states will be remembered. */
-static void prefetch_put_ids(Node *node, const Request *request) {
-    for (size_t i = 0; request->count > 1 && i < request->count; i++) {
-        const Row *row = &request->rows[i];
+/* Hash the put id of each key's state, and prefetch the index cell in which it will be remembered
+ * if the state is replaced. */
+static void prefetch_put_ids(Node *node, Request *request) {
+    for (Row *row = request->rows; row < request->rows + request->count; row++) {
         const Block *block = find_block(table_at(node, row->partition), row_key(row));
         Slice id = block != NULL ? block_put_id(block) : (Slice){NULL, 0};
-        if (id.ptr != NULL) prefetch_key(node->young, hash_key(id).hash);
+        row->held = id.ptr != NULL ? block : NULL;
+        if (row->held == NULL) continue;
+        row->held_put_hash = hash_key(id).hash;
+        prefetch_key(node->young, row->held_put_hash);
     }
 }
 

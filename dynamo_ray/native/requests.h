@@ -3,8 +3,8 @@
 #ifndef DYNAMO_RAY_REQUESTS_H
 #define DYNAMO_RAY_REQUESTS_H
 
+#include "block.h"
 #include "msgpack.h"
-#include "state.h"
 
 enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22 };
 enum { FETCH_EXACT = 76, FETCHED_EXACT = 77 };
@@ -18,10 +18,15 @@ typedef struct {
     Slice key, put_id;
     Slice value;   /* the value to mint, which is absent for a delete, or the state to merge */
     Slice context; /* a put's context: a token at a coordinator, and a clock at a node */
-    uint64_t ttl_ms;
+    union {
+        uint64_t ttl_ms; /* of a put */
+        uint64_t age_ms; /* of an exact key's value, if it has a lifetime */
+    };
     uint32_t partition;
-    uint32_t hash; /* the key's hash (table.h), set only on storage nodes */
-    uint64_t age_ms; /* the age of an exact key's value, if it has a lifetime */
+    /* The rest is set only on storage nodes. */
+    uint32_t hash;          /* of the key (table.h) */
+    uint32_t held_put_hash; /* of the put id in `held` */
+    const Block *held;      /* the key's packed state before a write request, or NULL */
 } Row;
 
 typedef struct {

@@ -78,6 +78,7 @@ bool has_version_of(const State *state, const uint8_t *put_id) {
 
 State state_of(Slice bytes) {
     State state = {.head = bytes.ptr, .writers = bytes.ptr + CLOCK_AT, .size = bytes.size,
+                   .is_simple = is_simple(bytes.ptr, bytes.size),
                    .writer_count = read_u32(bytes.ptr + WRITERS_AT),
                    .extra_count = read_u32(bytes.ptr + EXTRA_DOTS_AT),
                    .version_count = read_u32(bytes.ptr + VERSIONS_AT)};
@@ -134,7 +135,20 @@ static bool has_canonical_versions(const State *state) {
     return at == state->size;
 }
 
+/* The same checks for a simple state, as a shortcut for most keys. */
+static bool parse_simple_state(State *state, Slice bytes) {
+    const uint8_t *fields = bytes.ptr + CLOCK_AT + WRITER_SIZE;
+    uint64_t counter = read_u64(bytes.ptr + COUNTER_AT);
+    *state = (State){.head = bytes.ptr, .writers = bytes.ptr + CLOCK_AT, .extra_dots = fields,
+                     .versions = fields, .payload = fields + VERSION_SIZE, .writer_count = 1,
+                     .version_count = 1, .size = bytes.size, .is_simple = true};
+    return counter > 0 && counter <= INT64_MAX && read_u32(fields) == 0 &&
+           read_u32(fields + LENGTH_IN_VERSION) == bytes.size - PAYLOAD_AT &&
+           has_valid_payload(fields);
+}
+
 bool parse_state(State *state, Slice bytes) {
+    if (is_simple(bytes.ptr, bytes.size)) return parse_simple_state(state, bytes);
     if (clock_end(bytes.ptr, bytes.size) == 0) return false;
     *state = state_of(bytes);
     return has_canonical_clock(state) && has_canonical_versions(state);
@@ -142,6 +156,6 @@ bool parse_state(State *state, Slice bytes) {
 
 bool parse_stored_state(State *state, const StateView *view) {
     if (!parse_state(state, (Slice){view->head, state_size(view)})) return false;
-    if (is_simple_state(state)) state->payload = view->rest;
+    if (state->is_simple) state->payload = view->rest;
     return true;
 }

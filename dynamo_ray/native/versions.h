@@ -9,6 +9,7 @@ typedef struct {
     const uint8_t *head, *writers, *extra_dots, *versions;
     const uint8_t *payload; /* of the first version; a packed block stores it separately */
     size_t writer_count, extra_count, version_count, size;
+    bool is_simple; /* as defined in state.h */
 } State;
 
 typedef struct {
@@ -24,11 +25,6 @@ bool parse_stored_state(State *state, const StateView *view);
 
 /* Return the parts of a state that is known to be in canonical form. */
 State state_of(Slice bytes);
-
-/* Return whether the state has one writer and one version, which is that writer's latest event. */
-static inline bool is_simple_state(const State *state) {
-    return is_simple(state->head, state->size);
-}
 
 /* ---- the clock */
 
