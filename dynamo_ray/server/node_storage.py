@@ -56,11 +56,13 @@ class SnapshotSchedule:
     """Decides when a node's next snapshot is due.
 
     Snapshots are normally `snapshot_s` seconds apart. If the recovery at startup (`found`) detected
-    damaged files, the first one is due at once.
+    damaged files, the first one is due at once. A long log makes one due early, but no sooner than
+    `min_interval_s` after the last one began.
     """
 
-    def __init__(self, snapshot_s: float, found: Recovery) -> None:
+    def __init__(self, snapshot_s: float, found: Recovery, min_interval_s: float = 0.0) -> None:
         self._snapshot_s = snapshot_s
+        self._min_interval_s = min_interval_s
         self._was_damaged = found.suspect or bool(found.quarantined)
         self._taken_at = runtime.monotonic()
 
@@ -83,7 +85,8 @@ class SnapshotSchedule:
             return True
         if space is not None and space.wants_snapshot:
             return True
-        return log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
+        is_long = log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
+        return is_long and runtime.monotonic() - self._taken_at >= self._min_interval_s
 
 
 class NodeStorage:
@@ -120,7 +123,8 @@ class NodeStorage:
         self._saved_view = self._seen = View()
         self._view_lock, self._sync_lock = runtime.Lock(), runtime.Lock()
         self._is_closed = False
-        self._snapshots = SnapshotSchedule(times.snapshot_s, found)
+        # The log is kept for `_keep_s` anyway, so more frequent snapshots would free no space.
+        self._snapshots = SnapshotSchedule(times.snapshot_s, found, self._keep_s / 10)
         self._truncated_at = self._puts_saved_at = runtime.monotonic()
 
     def init_replica(self, replica: Replica) -> None:

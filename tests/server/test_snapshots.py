@@ -229,12 +229,20 @@ def test_snapshot_is_taken_when_the_log_is_large(
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put("key", bytes(100_000))
+            leap(settings.times.timeout_max_s)
             await asyncio.sleep(0.3)
             assert node.status()["snapshot"] == {}
             for _ in range(3):
                 await client.put("key", bytes(100_000))
             await until(lambda: node.status()["snapshot"])
-            assert node.status()["snapshot"]["bytes"] > 100_000
+            first = node.status()["snapshot"]
+            assert first["bytes"] > 100_000
+            for _ in range(3):
+                await client.put("key", bytes(150_000))
+            await asyncio.sleep(0.3)
+            assert node.status()["snapshot"] == first, "it is too early for another"
+            leap(settings.times.timeout_max_s)
+            await until(lambda: node.status()["snapshot"]["bytes"] > 150_000)
 
     run(story())
 
