@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from dynamo_ray import runtime
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
 from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
 from dynamo_ray.core.coordination.routing import Route, stand_ins_of
@@ -103,7 +104,10 @@ class CoordinatorFastPath:
             options, is_simple = RequestOptions(0, True), not any(message.kinds)
         else:
             options, is_simple = message.options, message.options.is_basic
-        if not is_simple or not machine.allows_fast_path(client, now) or not self.begin(now, wall):
+        reads = 0 if isinstance(message, ClientPut) else len(message.keys)
+        if not (
+            is_simple and machine.allows_fast_path(client, reads, now) and self.begin(now, wall)
+        ):
             return False
         begun = FastPathRequest(answer, message, message.KIND, client, deadline, now, wall)
         if isinstance(message, ClientPut):
@@ -113,6 +117,7 @@ class CoordinatorFastPath:
             columns = (tuple(message.keys),)
         weight = compiled.submit(begun, columns, message.KIND, options.strict, options.quorum)
         if weight:
+            weight = machine.weight_of(client, weight, reads)
             begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
             machine.on_begun(begun)
         self.end()
@@ -297,6 +302,11 @@ class CoordinatorFastPath:
         return epoch, tuple(self._indexes[node] for node in nodes), b"".join(stand_ins.values())
 
 
+def _reads(kind: int, weight: int) -> int:
+    """Return how many keys a request reads, given the weight that C code has computed for it."""
+    return 0 if kind == ClientPut.KIND else weight // KEY_COST
+
+
 class ClientFrames:
     in_order = True
 
@@ -328,7 +338,7 @@ class ClientFrames:
     def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.coordinator
-        if now >= expires or not machine.allows_fast_path(connection, now):
+        if now >= expires or not machine.allows_fast_path(connection, _reads(kind, weight), now):
             return None
         deadline = min(expires, now + self._server.settings.times.timeout_max_s)
         return self.report(call, kind, weight, deadline, now, self._wall_ms, False)
@@ -346,6 +356,7 @@ class ClientFrames:
         """Return the handle of a request that C code has begun, and count it as in progress."""
         server, connection = self._server, self._connection
         to = server.to(connection, call)
+        weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))
         begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
         if not is_answered:  # otherwise it is part of a lease's totals
             server.coordinator.on_begun(begun)

@@ -693,6 +693,42 @@ def test_strict_put_tries_a_suspected_owner_once_it_is_needed(fault: str) -> Non
     assert not done.failures
 
 
+def test_strict_put_tries_a_suspected_owner_while_another_one_stalls() -> None:
+    at, _, _ = strict_put_with_a_suspected_owner()
+    (last_resort,) = at.on_tick(0.2, WALL)
+    assert last_resort.node == OWNERS[2] and at.on_tick(0.3, WALL) == []
+    (done,) = to_client(reply(at, last_resort, Merged(), 0.3))
+    assert not done.failures
+
+
+@pytest.mark.parametrize("is_late_first", [False, True])
+@pytest.mark.parametrize("fault", ["suspected", "removed"])
+def test_node_that_gets_no_more_writes_is_not_left_slow(fault: str, is_late_first: bool) -> None:
+    at, gone = coordinator(), frozenset(OWNERS[:1])
+    ask(at, put_of(keys=[b"k"]))
+    if is_late_first:
+        at.on_wake(at.wakes_at(), WALL, never_heard)
+        assert not at.allows_fast_path("client", 0, 0.4) and at.allows_fast_path("client", 1, 0.4)
+    if fault == "suspected":
+        at.on_suspected(gone, gone, 0.3, WALL)
+    else:
+        at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
+    if not is_late_first:
+        at.on_wake(at.wakes_at(), WALL, never_heard)
+    assert at.allows_fast_path("client", 0, 0.5)
+
+
+def test_reader_of_large_values_is_charged_for_them_on_the_fast_path() -> None:
+    at, large = coordinator(), state(version(dot("a", 1), bytes(100_000)))
+    at.on_request("client", GET, 1.0, 0.0, WALL, "reader")  # remains open
+    for fetch in at.on_request("client", GET, 1.0, 0.0, WALL, "reader"):
+        reply(at, fetch, Fetched([large]))
+    allowed = [reads for reads in range(5) if at.allows_fast_path("reader", reads, 0.1)]
+    assert allowed == [0, 1, 2] and at.allows_fast_path("other", 1000, 0.1)
+    assert at.weight_of("reader", 7, 2) == 7 + 2 * len(large)
+    assert at.allowance("reader", 0.1).requests == 0 < at.allowance("other", 0.1).requests
+
+
 def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
     at = coordinator()
     (one,), (other,) = ask(at, put_of(keys=[b"k"])), ask(at, put_of(keys=[b"k"]), to="other")

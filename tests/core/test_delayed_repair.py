@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToNode
-from dynamo_ray.core.coordination.delayed_repair import MAX_KEYS, RECENT_MS, DelayedRepairs
+from dynamo_ray.core.coordination.delayed_repair import BATCH_KEYS, RECENT_MS, DelayedRepairs
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge
 from dynamo_ray.core.versions.repeats import mark_of, with_mark
 from dynamo_ray.core.versions.version import put_ids_of
@@ -68,11 +68,27 @@ def test_other_versions_are_repaired_at_once(held: bytes) -> None:
     assert node == OWNERS[1] and at.on_tick(0.2, WALL) == at.on_tick(0.3, WALL) == []
 
 
-def test_delayed_keys_are_limited_and_read_in_batches_that_fit_a_reply() -> None:
+def test_version_that_only_a_stand_in_has_reaches_the_last_owner() -> None:
+    at, down = coordinator(), frozenset(OWNERS[1:])
+    at.on_suspected(down, down, 0.0, WALL)
+
+    def answer(fetches: list[Any]) -> list[Any]:
+        up = [one for one in fetches if one.node not in down]
+        out = answer_all(at, up, *(None if one.node in OWNERS else RECENT for one in up))
+        lost = [one for one in fetches if one.node in down]
+        return out + [effect for one in lost for effect in at.on_failure(one.call, False, 0, WALL)]
+
+    assert not repairs_in(answer(ask(at, GET))) and at.on_tick(0.2, WALL) == []
+    ((node, repair),) = repairs_in(answer(at.on_tick(0.3, WALL)))
+    assert (node, repair.states) == (OWNERS[0], [RECENT])
+
+
+@pytest.mark.parametrize(("size", "most"), [(1000, 10), (1, BATCH_KEYS)])
+def test_all_delayed_keys_are_read_in_batches_that_fit_a_reply(size: int, most: int) -> None:
     delayed = DelayedRepairs(batch_bytes=20_000)
-    for number in range(3 * MAX_KEYS):
-        delayed.add(b"%d" % number, 30_000 if number == 0 else 1000)
+    for number in range(3 * BATCH_KEYS):
+        delayed.add(b"%d" % number, 30_000 if number == 0 else size)
     assert delayed.on_tick() == []
     sizes = [len(batch) for batch in delayed.on_tick()]
-    assert sizes[0] == 1 and max(sizes) == 10 and sum(sizes) == MAX_KEYS
+    assert sizes[0] == 1 and max(sizes) == most and sum(sizes) == 3 * BATCH_KEYS
     assert delayed.on_tick() == []

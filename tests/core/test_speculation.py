@@ -80,7 +80,7 @@ def test_suspected_node_no_longer_counts_as_slow() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     speculation.late(LATE_S, never_heard)
-    speculation.on_suspected(frozenset({A}))
+    speculation.forget_slow(frozenset({A}))
     assert speculation.slow == frozenset()
 
 

@@ -419,6 +419,26 @@ def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
     run(scenario())
 
 
+@pytest.mark.parametrize("size", [1000, 5000])
+def test_callers_that_are_never_all_idle_stay_on_the_fast_path(tmp_path, size):
+    """Their gets are batched, so replies are large although no single value is."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client, rng = await cluster.connect(), random.Random(size)
+
+            async def caller(key):
+                for _ in range(20):
+                    await asyncio.sleep(rng.random() * 0.002)
+                    await client.put(key, bytes(size), (await client.get(key)).context)
+
+            await asyncio.gather(*(caller(b"%d" % number) for number in range(32)))
+            fast = dict(cluster.coordinators["c1"].metrics()["dynamo_fast_path_operations_total"])
+            assert min(fast["get"], fast["put"]) > 20 * 32 / 2
+
+    run(scenario())
+
+
 def exchange_in_pieces(peer, values, pause_s):
     """Mint each value with a blocking socket, in writes that end inside frames. Return the replies.
 
@@ -449,13 +469,17 @@ def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monk
             peer = await Peer.of(cluster)
             peer.connection._transport.pause_reading()
             (there,) = peer.node.listener.connections
-            values = [os.urandom(size) for size in (5, 300_000, 70, SINGLE.limits.value_bytes) * 3]
+            values = [os.urandom(size) for size in (5, 300_000, 70, SINGLE.limits.value_bytes) * 5]
             with counting(monkeypatch, there, "data_received") as in_python:
                 replies = await asyncio.to_thread(exchange_in_pieces, peer, values, pause_s)
             versions = [decode(reply[2][0]).versions[0] for reply in replies]
             assert [one.payload for one in versions] == values
             assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
-            assert pause_s < 0.01 or in_python, "a tick ends the lease in the middle of a frame"
+            if pause_s > 0.01:
+                assert in_python, "a tick ends the lease in the middle of a frame"
+            else:
+                in_c = sum(map(len, values)) - sum(len(data) for (data,) in in_python)
+                assert in_c > 100_000, "no large frame was put together in C"
 
     run(scenario())
 

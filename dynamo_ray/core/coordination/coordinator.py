@@ -11,6 +11,7 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import Failed
+from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, QueuedRequest
 from dynamo_ray.core.coordination.get import Get
@@ -42,12 +43,10 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     Send,
 )
-from dynamo_ray.core.messages.options import RequestOptions
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 # The sender of the gets that a coordinator makes for delayed read repairs. Nobody awaits them.
 REPAIRER = "delayed repair"
-REPAIR_OPTIONS = RequestOptions(quorum=1, strict=True)
 
 
 class Coordinator(BaseCoordinator[Operation]):
@@ -59,13 +58,21 @@ class Coordinator(BaseCoordinator[Operation]):
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
 
-    def allows_fast_path(self, client: Hashable, now: float) -> bool:
-        """True if the client's next request may take the fast path."""
-        fairness, limit = self._fairness, self._limit
-        limit.is_shared = fairness.is_shared(client, now)
-        has_room = limit.has_room and self._unanswered < self._limits.in_flight
-        is_slow = fairness.is_heavy_reader(client) or bool(self.speculation.slow)
-        return has_room and not fairness.waiting and not is_slow
+    def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
+        """Return whether a request may take the fast path.
+
+        `reads` is the number of keys that it reads, which is 0 for a put.
+        """
+        if not self._has_room_for(client, now):
+            return False
+        if not reads:
+            return not self.speculation.slow  # the fast path always mints at the first owner
+        # The fast path starts all keys at once, but a large read must take turns with others.
+        return reads == 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
+
+    def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
+        """Return the weight of a request on the fast path, with the values that it will read."""
+        return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
         """Return the limits for the client's requests during a lease.
@@ -73,10 +80,16 @@ class Coordinator(BaseCoordinator[Operation]):
         Within them, requests affect neither the concurrency limit nor the fair queue. So their
         order does not matter, and `on_lease_ended` needs only totals.
         """
-        if not self.allows_fast_path(client, now):
-            return Allowance(0, 0, 0)
+        is_plain = not self._fairness.is_heavy_reader(client) and not self.speculation.slow
+        if not self._has_room_for(client, now) or not is_plain:
+            return Allowance(0, 0, 0)  # `allows_fast_path` decides on each request
         requests = self._limits.in_flight - self._unanswered
         return Allowance(self._limit.light_room, requests, LIGHT_BYTES)
+
+    def _has_room_for(self, client: Hashable, now: float) -> bool:
+        fairness, limit = self._fairness, self._limit
+        limit.is_shared = fairness.is_shared(client, now)
+        return limit.has_room and self._unanswered < self._limits.in_flight and not fairness.waiting
 
     def on_lease_ended(self, gets: LeaseTotals, puts: LeaseTotals, exact: LeaseTotals) -> None:
         self.missed.reads += gets.keys
@@ -132,6 +145,7 @@ class Coordinator(BaseCoordinator[Operation]):
         before = {member.node for member in self.routing.ring.members}
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
+        self.speculation.forget_slow(self._removed)
         out = super().on_ring(ring, now, wall_ms)
         for operation in list(self._groups) if gone else ():
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))
@@ -140,7 +154,7 @@ class Coordinator(BaseCoordinator[Operation]):
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
     ) -> list[Out]:
-        self.speculation.on_suspected(new)
+        self.speculation.forget_slow(new)
         return super().on_suspected(suspected, new, now, wall_ms)
 
     def wakes_at(self) -> float | None:
@@ -148,7 +162,9 @@ class Coordinator(BaseCoordinator[Operation]):
 
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
         self._now, self._wall_ms = now, wall_ms
-        for call in self.speculation.late(now, silence_s):
+        late = self.speculation.late(now, silence_s)
+        self.speculation.forget_slow(self.routing.suspected | self._removed)
+        for call in late:
             operation = self._by_call[call]
             if not self.speculation.has_budget:
                 self.speculation.postpone(call, now)
@@ -170,7 +186,7 @@ class Coordinator(BaseCoordinator[Operation]):
         return out + self._effects()
 
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
-        get, deadline = ClientGet(keys, REPAIR_OPTIONS), self._now + self._times.linger_s
+        get, deadline = ClientGet(keys), self._now + self._times.linger_s
         for operation in self._split(QueuedRequest(REPAIRER, None, get, deadline))[1]:
             self._begin(operation)
 

@@ -17,7 +17,7 @@ from dynamo_ray.core.versions.repeats import has_marks, marked_puts
 from dynamo_ray.core.versions.version import decode, put_ids_of
 
 RECENT_MS = 100
-MAX_KEYS = 1000  # per tick; later gets or anti-entropy repair the rest
+BATCH_KEYS = 1000
 
 
 def age_ms(state: bytes, wall_ms: int) -> int | None:
@@ -34,7 +34,7 @@ def _may_be_in_flight(state: bytes, wall_ms: int) -> bool:
 
 
 class DelayedRepairs:
-    """The keys to read again, each with the size of its state."""
+    """The keys to read again, with their sizes: at most those that the last two ticks read."""
 
     def __init__(self, batch_bytes: int) -> None:
         self._batch_bytes = batch_bytes // 2  # the states may grow meanwhile
@@ -42,8 +42,7 @@ class DelayedRepairs:
         self._due: dict[bytes, int] = {}
 
     def add(self, key: bytes, size: int) -> None:
-        if len(self._new) < MAX_KEYS:
-            self._new[key] = max(size, self._new.get(key, 0))
+        self._new[key] = max(size, self._new.get(key, 0))
 
     def filter(self, repair: Merge, read_at_ms: int) -> Merge | None:
         """Delay the recent states of a read repair. Return the rest, which is to be sent now."""
@@ -63,7 +62,7 @@ class DelayedRepairs:
     def _batches(self, sizes: dict[bytes, int]) -> Iterator[list[bytes]]:
         batch, total = list[bytes](), 0
         for key, size in sorted(sizes.items()):
-            if batch and total + size > self._batch_bytes:
+            if len(batch) == BATCH_KEYS or (batch and total + size > self._batch_bytes):
                 yield batch
                 batch, total = [], 0
             batch.append(key)

@@ -142,7 +142,8 @@ class FairQueue:
         return weight + self._value_sizes.get(client, 0) * reads
 
     def is_heavy_reader(self, client: Hashable) -> bool:
-        return client in self._value_sizes
+        """True if the values that the client reads cost more than their keys."""
+        return self._value_sizes.get(client, 0) > KEY_COST
 
     def on_found(self, client: Hashable, size: int, keys: int) -> None:
         if size > LIGHT_BYTES or client in self._value_sizes:

@@ -204,9 +204,12 @@ class Put:
 
     @property
     def has_deferred(self) -> bool:
-        return bool(self._deferred) and not self.answered
+        return bool(self._deferred or self._skipped) and not self.answered
 
     def retry_deferred(self) -> list[OperationEffect]:
+        """Send the put again to the nodes that could not take it, and to skipped owners."""
+        self._deferred.update(self._skipped)
+        self._skipped = ()
         self._retry_ticks += 1
         if self._retry_ticks & (self._retry_ticks - 1):
             return []

@@ -93,8 +93,8 @@ class Speculation:
         if self.slow:
             self.slow -= {node}
 
-    def on_suspected(self, nodes: frozenset[bytes]) -> None:
-        """Stop treating these nodes as slow, because suspected nodes are avoided anyway."""
+    def forget_slow(self, nodes: frozenset[bytes]) -> None:
+        """Stop treating suspected or removed nodes as slow. They get no write to acknowledge."""
         self.slow -= nodes
 
     def on_speculated(self) -> None:
