@@ -335,9 +335,7 @@ def test_forked_child_does_not_use_the_lent_connection(setup):
 
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
-def test_callers_get_their_own_replies_while_the_loop_keeps_reclaiming(
-    setup, threads, monkeypatch
-):
+def test_callers_get_their_own_replies_while_the_loop_keeps_reclaiming(setup, threads, monkeypatch):
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
     setup.coordinator.answer = lambda message: PutDone(list(message.keys))
     keys = [b"%d" % number for number in range(1500)]

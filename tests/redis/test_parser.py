@@ -51,7 +51,7 @@ def random_commands(rng):
         if kind < 0.1:
             data += rng.choice([b"\r\n", b"\n", b" \r\n", b"*0\r\n", b"*-1\r\n"])
         elif kind < 0.25:
-            data += b'set "a\\x00 b" \'c\'' + rng.choice([b"\n", b"\r\n"])
+            data += b"set \"a\\x00 b\" 'c'" + rng.choice([b"\n", b"\r\n"])
             expected.append([b"set", b"a\0 b", b"c"])
         else:
             sizes = [rng.choice([0, 1, 2, 9, 40]) for _ in range(rng.randint(1, 5))]
@@ -81,7 +81,7 @@ def test_damaged_input_gives_the_same_commands_and_error_in_any_chunks(is_authen
         data = bytearray(random_commands(rng)[0])
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(len(data) + 1)
-            data[at : at + rng.randint(0, 3)] = rng.choices(b"\r\n$*-09\"x", k=rng.randint(0, 3))
+            data[at : at + rng.randint(0, 3)] = rng.choices(b'\r\n$*-09"x', k=rng.randint(0, 3))
         whole = parse([bytes(data)], is_authenticated, 600)
         assert parse(cut(bytes(data), rng), is_authenticated, 600) == whole
         errors.update(one[:12] for one in whole if isinstance(one, str))
@@ -116,7 +116,7 @@ def test_error(data, is_authenticated, error):
 
 
 def test_inline_quoting():
-    assert split_words(b" a  \"\\n\\x41\\\"\" 'it\\'s' \"\" ") == [b"a", b'\nA"', b"it's", b""]
+    assert split_words(b' a  "\\n\\x41\\"" \'it\\\'s\' "" ') == [b"a", b'\nA"', b"it's", b""]
 
 
 ENDLESS = {

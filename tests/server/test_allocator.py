@@ -15,11 +15,12 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs
 
 # Prints the page faults of 50 rounds in which several large buffers are filled and freed.
 PROGRAM = """
-import resource, sys
+import contextlib, resource, sys
 import dynamo_ray, dynamo_ray.server.embedded
-from dynamo_ray.server.allocator import keep_large_buffers
 if sys.argv[1] == "member":
-    keep_large_buffers()
+    from dynamo_ray.actors.members import MemberActor
+    with contextlib.suppress(KeyError):  # it has no cluster to join
+        MemberActor({}, "n1")
 before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 for _ in range(50):
     buffers = [b"x" * 1_000_000 for _ in range(8)]

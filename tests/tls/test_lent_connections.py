@@ -78,14 +78,14 @@ class TestLeases:
         async def scenario():
             async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
                 client = await cluster.connect(w=3, r=3)
-                for size in (10, 40_000, 900_000):
+                for size in (10, 40_000, 900_000, 900_000):
                     context = (await client.get(b"key")).context
                     values = {os.urandom(size), os.urandom(size)}
                     for value in values:
                         await client.put(b"key", value, context)
                     assert set((await client.get(b"key")).values) == values
                 metrics = cluster.coordinators["c1"].metrics()
-                assert dict(metrics["dynamo_fast_path_operations_total"])["put"] >= 4
+                assert dict(metrics["dynamo_fast_path_operations_total"])["put"] > 4, "a large one"
 
         run(scenario())
 

@@ -1,7 +1,7 @@
 """The stored form of a set's log. Each segment is one exact key, which is written once.
 
-    key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
-    value    u8 format = 1, then for each claim: claimant (24 bytes) · u32 count · the digests
+key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
+value    u8 format = 1, then for each claim: claimant (24 bytes) · u32 count · the digests
 """
 
 from __future__ import annotations
