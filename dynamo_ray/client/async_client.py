@@ -251,12 +251,26 @@ class AsyncClient:
         expiry_ms = found.expiry_ms if value is not None and ttl_s is None else 0
         if keeps_expiry := expiry_ms > 0:
             row = (*row[:-1], absolute_ttl(expiry_ms))
+        return await self._write_with_retries(row, found, keeps_expiry, budget)
+
+    async def _write_with_retries(
+        self,
+        row: Row,
+        found: Found,
+        keeps_expiry: bool,
+        budget: TimeBudget,
+        sent: asyncio.Future[bytes] | None = None,
+    ) -> Written:
+        """Make the put of an update. `sent` is its first attempt, if that has already begun."""
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
             if budget.is_exhausted and unknown is not None:
                 break
             try:
                 with budget.step() as left_s:
+                    if sent is not None:
+                        first, sent = sent, None
+                        return Written(await first)
                     options = self._options(self._put_options, timeout_s=left_s)
                     return await self._write(row, options.again() if unknown else options)
             except OperationTimeoutError as error:
@@ -271,7 +285,7 @@ class AsyncClient:
                     raise
                 # This attempt was not applied, but an earlier one may be (rule known-outcomes).
                 with budget.step():
-                    await self._in_loop(partial(asyncio.sleep, UPDATE_PAUSE_S))
+                    await asyncio.sleep(UPDATE_PAUSE_S)
         assert unknown is not None
         raise unknown
 

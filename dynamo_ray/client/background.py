@@ -33,6 +33,8 @@ OWN_THREAD = (
     " trace callback; make the call from another thread"
 )
 
+Resume = Callable[[asyncio.Future[Any]], Coroutine[Any, Any, Any]]
+
 # A forked child keeps its parent's loops here. It must not use or even free them, because the two
 # processes share their selectors.
 _INHERITED: list[Any] = []
@@ -148,11 +150,14 @@ class BackgroundLoop:
             call.refuse()
         return call
 
-    def adopt(self, future: asyncio.Future[Any], user: User) -> Call:
-        """Make an operation that is already running a call of `user`. Runs in the event loop."""
+    def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
+        """Make an operation that is already running a call of `user`. Runs in the event loop.
+
+        With `resume`, the call awaits `resume(future)` instead of the future itself.
+        """
 
         async def result() -> Any:
-            return await future
+            return await (future if resume is None else resume(future))
 
         def abandon(_: object = None) -> None:
             future.add_done_callback(_discard_error)

@@ -6,14 +6,17 @@ each request can take the blocking client's fast path (direct.py).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.rows import Key, Row
+from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
 
 if TYPE_CHECKING:
@@ -27,6 +30,7 @@ class CallerThreadClient(AsyncClient):
 
     def __init__(self, client: AsyncClient, blocking: Client, direct: DirectCalls) -> None:
         self.__dict__.update(client.__dict__)
+        self._client = client
         self._blocking = blocking
         self._direct = direct
         self._locks: list[UpdateLock] = []
@@ -47,9 +51,26 @@ class CallerThreadClient(AsyncClient):
     async def get(self, key: Key, **options: Any) -> Found:
         return self._blocking.get(key, **options)
 
-    async def _write(self, row: Row, options: BatchOptions) -> Written:
-        written: Written = self._direct.write(row, options) or self._blocking._run(
-            lambda client: client._write(row, options)
+    async def _write_with_retries(
+        self,
+        row: Row,
+        found: Found,
+        keeps_expiry: bool,
+        budget: TimeBudget,
+        sent: asyncio.Future[bytes] | None = None,
+    ) -> Written:
+        # Unless the first attempt succeeds at once, the event loop takes over. It runs that attempt
+        # and all retries as one call, so that `close` waits for them.
+        attempts = partial(self._client._write_with_retries, row, found, keeps_expiry, budget)
+        options = self._options(self._put_options, timeout_s=budget.step_s())
+        began = runtime.monotonic()
+
+        async def resume(first: asyncio.Future[bytes]) -> bytes:
+            budget.spend(runtime.monotonic() - began)
+            return (await attempts(first)).context
+
+        written: Written = self._direct.write(row, options, resume) or self._blocking._run(
+            lambda _: attempts()
         )
         return written
 

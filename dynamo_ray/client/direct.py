@@ -20,7 +20,7 @@ from dynamo_ray.client.single_requests import SingleRequests
 from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.background import BackgroundLoop, Call, User
+    from dynamo_ray.client.background import BackgroundLoop, Call, Resume, User
     from dynamo_ray.wire.connections import Connection
 
 Arguments = dict[str, Any]
@@ -99,12 +99,19 @@ class DirectCalls:
             options = _overridden(options, "w", defaults, arguments)
         return self.write(row, options)
 
-    def write(self, row: Row, options: BatchOptions) -> Written | None:
-        """Send a put or delete whose arguments have been checked."""
-        context = self._send(row, options)
+    def write(
+        self, row: Row, options: BatchOptions, resume: Resume | None = None
+    ) -> Written | None:
+        """Send a put or delete whose arguments have been checked.
+
+        If the event loop takes it over, `resume` gets its future there, and returns the context.
+        """
+        context = self._send(row, options, False, resume)
         return None if context is None else tuple.__new__(Written, (context,))
 
-    def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
+    def _send(
+        self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None
+    ) -> Any:
         sender = self.requests.sender
         if sender is None:
             self.requests.wants_loan = True
@@ -113,6 +120,7 @@ class DirectCalls:
             waiter = self._spare.pop()
         except IndexError:
             waiter = _Waiter(self._background, self._user)
+        waiter.resume = resume
         try:
             result = sender.call(row, options, waiter, is_exact)
             call = waiter.wait(sender.connection) if result is waiter else None
@@ -121,6 +129,7 @@ class DirectCalls:
             raise
         if call is not None:
             return self._background.result_of(call)
+        waiter.resume = None  # it refers to the value and the client
         self._spare.append(waiter)
         if result is False:
             self.requests.wants_loan = True
@@ -132,6 +141,7 @@ class _Waiter:
     """Passes an operation that the event loop has taken over to the thread that waits for it."""
 
     def __init__(self, background: BackgroundLoop, user: User) -> None:
+        self.resume: Resume | None = None
         self._adopted: SimpleQueue[Call] = SimpleQueue()
         self._background = background
         self._user = user
@@ -139,7 +149,7 @@ class _Waiter:
     def __call__(self) -> asyncio.Future[Any]:
         """Return the future for the operation's result. Runs in the event loop."""
         future = self._background.loop.create_future()
-        self._adopted.put(self._background.adopt(future, self._user))
+        self._adopted.put(self._background.adopt(future, self._user, self.resume))
         return future
 
     def wait(self, connection: Connection) -> Call:

@@ -47,7 +47,14 @@ class TimeBudget:
         """
         began = runtime.monotonic()
         try:
-            yield usual_s if self._left_s is None else max(MIN_STEP_S, self._left_s)
+            yield self.step_s(usual_s)
         finally:
-            if self._left_s is not None:
-                self._left_s -= runtime.monotonic() - began
+            self.spend(runtime.monotonic() - began)
+
+    def step_s(self, usual_s: float | None = None) -> float | None:
+        """Return the time-out that `step` would yield."""
+        return usual_s if self._left_s is None else max(MIN_STEP_S, self._left_s)
+
+    def spend(self, seconds: float) -> None:
+        if self._left_s is not None:
+            self._left_s -= seconds

@@ -310,6 +310,36 @@ def test_close_waits_for_an_operation_in_another_thread(setup, is_answered):
                 put.result(20)
 
 
+NOTHING = GetDone([None], [b"seal"], False)
+UNKNOWN = PutDone([None], [Failure(0, Code.UNKNOWN, 2, 1)])
+CROWDED = PutDone([None], [Failure(0, Code.TOO_MANY_SIBLINGS, 2, 1)])
+
+
+@pytest.mark.parametrize("wait_s", [10, 0])
+@pytest.mark.parametrize("before", [[], [UNKNOWN]], ids=["first attempt", "retry"])
+def test_close_waits_for_all_attempts_of_an_update(setup, before, wait_s):
+    replies = iter([NOTHING, *before, None, CROWDED, PUT_DONE])  # a pause follows CROWDED
+    setup.coordinator.answer = lambda message: next(replies)
+    with ThreadPoolExecutor(2) as threads:
+        update = threads.submit(setup.client.update, "key", lambda _: b"value")
+        wait(lambda: len(setup.coordinator.asked) == 2 + len(before))
+        threads.submit(setup.client.close, wait_s)
+        wait(lambda: setup.inner.is_closed)
+        if wait_s:
+            setup.reply(UNKNOWN)
+            assert update.result(20).context == b"context"
+        else:
+            with pytest.raises(ClosedError, match="may have been applied"):
+                update.result(20)
+
+
+def test_update_writes_nothing_if_the_client_is_closed_after_its_read(setup):
+    setup.coordinator.answer = lambda message: NOTHING
+    with pytest.raises(ClosedError, match="connect again"):
+        setup.client.update("key", lambda _: setup.client.close() or b"value")
+    assert len(setup.coordinator.asked) == 1
+
+
 def test_call_from_the_background_thread_is_refused(setup):
     async def call():
         assert setup.has_loan
