@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -102,3 +103,25 @@ def test_change_above_the_size_limit_is_a_batch_of_its_own():
         schedule.add(change)
     batches = [schedule.finish(changes[0].batch_key) for _ in range(4)]
     assert batches == [[changes[1:3]], [changes[3:4]], [changes[4:]], []]
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+@pytest.mark.parametrize("removals", [1, 300])
+def test_withdrawing_a_change_does_not_look_at_all_the_others(order, removals):
+    steps = 0
+
+    class Counted(Change):
+        def __getattribute__(self, name):
+            nonlocal steps
+            steps += 1
+            return super().__getattribute__(name)
+
+    schedule = Schedule(max_bytes=100)
+    first, *waiting = [Counted(add(0).edit) for _ in range(300)]
+    waiting += [Counted(discard(0).edit) for _ in range(removals)]
+    for change in (first, *waiting):
+        schedule.add(change)
+    steps = 0
+    assert not any(schedule.withdraw(change) for change in order(waiting))
+    assert steps < 100 * len(waiting)
+    assert schedule.finish(first.batch_key) == [] and not schedule

@@ -9,9 +9,9 @@ ordered-changes).
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterable
-from itertools import chain
+from collections import OrderedDict
+from collections.abc import Hashable
+from itertools import chain, count
 from typing import Generic, Protocol, TypeVar
 
 from dynamo_ray.core.crdt.entries import Edit, subjects_of
@@ -32,91 +32,103 @@ class Schedule(Generic[C]):
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
-        self._waiting: dict[C, None] = {}  # in order of arrival
-        self._running: dict[Hashable, list[C]] = {}
-        self._waiting_by_key = Counter[Hashable]()
+        self._arrivals = count()
+        # By batch key, each change with its number in the order of arrival. Unlike a dict, an
+        # OrderedDict finds its first item quickly after many deletions.
+        self._waiting: dict[Hashable, OrderedDict[C, int]] = {}
+        self._running: dict[Hashable, dict[C, int]] = {}
+        self._subjects: _Subjects | None = None  # not needed until there are two batch keys
 
     def __bool__(self) -> bool:
         return bool(self._waiting or self._running)
 
     def add(self, change: C) -> bool:
         """Add a change. Return True if it starts now, as a batch of its own."""
-        key = change.batch_key
+        key, number = change.batch_key, next(self._arrivals)
         if not self:
-            self._running[key] = [change]
+            self._running[key], self._subjects = {change: number}, None
             return True
-        self._waiting[change] = None
-        self._waiting_by_key[key] += 1
-        return key not in self._running and self._waiting_by_key[key] == 1 and bool(self._start())
+        if self._subjects is None and key not in self._running:
+            self._subjects = _Subjects()
+            for changes in chain(self._running.values(), self._waiting.values()):
+                for earlier in changes.items():
+                    self._subjects.add(*earlier)
+        if self._subjects is not None:
+            self._subjects.add(change, number)
+        if key in self._waiting:
+            self._waiting[key][change] = number
+            return False
+        self._waiting[key] = OrderedDict({change: number})
+        return key not in self._running and bool(self._start_batch(key))
 
     def finish(self, batch_key: Hashable) -> list[list[C]]:
         """End the batch in flight that has this key. Return the batches that start now."""
-        del self._running[batch_key]
-        return self._start()
+        return self._forget(self._running.pop(batch_key))
 
     def withdraw(self, change: C) -> list[list[C]]:
         """Drop a change that has not started. Return the batches that start now."""
-        self._dequeue(change)
-        return self._start()
+        return self._forget({change: self._dequeue(change)})
 
-    def _dequeue(self, change: C) -> None:
-        del self._waiting[change]
-        self._waiting_by_key[change.batch_key] -= 1
-        if not self._waiting_by_key[change.batch_key]:
-            del self._waiting_by_key[change.batch_key]
+    def _dequeue(self, change: C) -> int:
+        waiting = self._waiting[change.batch_key]
+        if len(waiting) == 1:
+            del self._waiting[change.batch_key]
+        return waiting.pop(change)
 
-    def _start(self) -> list[list[C]]:
-        if not self._waiting or not (free := self._waiting_by_key.keys() - self._running.keys()):
-            return []
-        is_mixed = len(self._waiting_by_key) + len(self._running) > 1
-        earlier = _Earlier(chain.from_iterable(self._running.values()))
-        batches: dict[Hashable, list[C]] = {}
-        sizes = Counter[Hashable]()
-        for change in self._waiting:
-            if (key := change.batch_key) in free:
-                sizes[key] += change.size
-                is_full = key in batches and sizes[key] > self._max_bytes
-                if not is_full and not (is_mixed and earlier.conflict_with(change)):
-                    batches.setdefault(key, []).append(change)
-                else:
-                    free.remove(key)
-                    if not free:
-                        break
-            if is_mixed:
-                earlier.add(change)
-        for change in chain.from_iterable(batches.values()):
-            self._dequeue(change)
-        self._running |= batches
-        return list(batches.values())
+    def _forget(self, changes: dict[C, int]) -> list[list[C]]:
+        if self._subjects is not None:
+            for change, number in changes.items():
+                self._subjects.remove(change, number)
+        free = [key for key in self._waiting if key not in self._running]
+        free.sort(key=lambda key: next(iter(self._waiting[key].values())))
+        return [batch for key in free if (batch := self._start_batch(key))]
+
+    def _start_batch(self, key: Hashable) -> list[C]:
+        batch: list[C] = []
+        size = 0
+        for change, number in self._waiting[key].items():
+            size += change.size
+            if size > self._max_bytes and batch:
+                break
+            if self._subjects is not None and self._subjects.must_wait(change, number):
+                break
+            batch.append(change)
+        if batch:
+            self._running[key] = {change: self._dequeue(change) for change in batch}
+        return batch
 
 
-class _Earlier:
-    """For each subject, the batch keys of earlier changes that add it, or may remove it."""
+class _Subjects:
+    """The arrival numbers of the unfinished changes that add each subject, or may remove it."""
 
-    def __init__(self, changes: Iterable[Change]) -> None:
-        self._adding: defaultdict[Hashable, set[Hashable]] = defaultdict(set)
-        self._removing: defaultdict[Hashable, set[Hashable]] = defaultdict(set)
-        for change in changes:
-            self.add(change)
+    def __init__(self) -> None:
+        # By (whether they add, subject), and then by batch key, in ascending order.
+        self._numbers: dict[tuple[bool, Hashable], dict[Hashable, OrderedDict[int, None]]] = {}
 
-    def add(self, change: Change) -> None:
-        for subject in _added(change.edit):
-            self._adding[subject].add(change.batch_key)
-        for subject in _removed(change.edit):
-            self._removing[subject].add(change.batch_key)
+    def add(self, change: Change, number: int) -> None:
+        for use in _uses(change.edit):
+            by_key = self._numbers.setdefault(use, {})
+            by_key.setdefault(change.batch_key, OrderedDict())[number] = None
 
-    def conflict_with(self, change: Change) -> bool:
-        """Return whether `change` must wait for one of them that cannot be in its batch."""
-        keys = chain(
-            map(self._removing.get, _added(change.edit)),
-            map(self._adding.get, _removed(change.edit)),
+    def remove(self, change: Change, number: int) -> None:
+        for use in _uses(change.edit):
+            by_key = self._numbers[use]
+            del by_key[change.batch_key][number]
+            if not by_key[change.batch_key]:
+                del by_key[change.batch_key]
+            if not by_key:
+                del self._numbers[use]
+
+    def must_wait(self, change: Change, number: int) -> bool:
+        """Return whether `change` conflicts with an earlier one that cannot be in its batch."""
+        return any(
+            key != change.batch_key and next(iter(numbers)) < number
+            for adds, subject in _uses(change.edit)
+            for key, numbers in self._numbers.get((not adds, subject), {}).items()
         )
-        return any(some and some != {change.batch_key} for some in keys)
 
 
-def _added(edit: Edit) -> Iterable[Hashable]:
-    return chain.from_iterable(map(subjects_of, edit.adds))
-
-
-def _removed(edit: Edit) -> Iterable[Hashable]:
-    return edit.scope if edit.removes else ()
+def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
+    """Return (True, subject) for what `edit` adds, and (False, subject) for what it may remove."""
+    added = {(True, subject) for entry in edit.adds for subject in subjects_of(entry)}
+    return added | {(False, subject) for subject in edit.scope} if edit.removes else added
