@@ -24,9 +24,15 @@ from ray._raylet import (  # type: ignore[attr-defined]
     get_authentication_mode,
 )
 
-from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
+from dynamo_ray.actors.local_ray import (
+    TOKEN,
+    keep_token_private,
+    preserve_handlers,
+    reachable,
+    start_here,
+)
 from dynamo_ray.actors.members import NAMESPACE
-from dynamo_ray.actors.ray_selection import check_fork
+from dynamo_ray.actors.ray_selection import check_fork, wanted_address
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.server.ray_settings import DAY_S
 
@@ -65,7 +71,10 @@ def attach_ray(address: str | None = None) -> bool:
         return False
     if configured := os.environ.get("RAY_ADDRESS"):
         os.environ["RAY_ADDRESS"] = configured.strip()  # Ray reads it, too
-    wanted = (address or os.environ.get("RAY_ADDRESS") or "").strip()
+    wanted = wanted_address(address)
+    if wanted == "local":  # Ray would start a cluster that contacts other machines
+        start_here()
+        return True
     if not wanted:
         raise ClusterNotFoundError(
             "this process is not connected to Ray; call ray.init, or set RAY_ADDRESS"

@@ -64,13 +64,20 @@ def is_chosen(ray_address: str | None) -> bool:
     return is_connected() or bool(ray_address) or "RAY_ADDRESS" in os.environ
 
 
+def wanted_address(ray_address: str | None) -> str:
+    """Return `ray_address`, or else RAY_ADDRESS, or else ""."""
+    return (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
+
+
 def ensure(ray_address: str | None) -> bool:
     """Connect to the Ray cluster at `ray_address` or RAY_ADDRESS, or else start a local one.
 
-    An existing connection is kept. Returns True if a local Ray cluster was started.
+    As in Ray, the address "local" starts a local one, too. An existing connection is kept. Returns
+    True if a local Ray cluster was started.
     """
     check_fork()
-    if not is_chosen(ray_address):
+    is_local = wanted_address(ray_address) == "local" and not is_connected()
+    if is_local or not is_chosen(ray_address):
         from dynamo_ray.actors.local_ray import start_here
 
         start_here()

@@ -121,3 +121,55 @@ def test_ray_of_an_earlier_release_contacts_no_other_machine(tmp_path: Path) -> 
     program = "from dynamo_ray.actors import local_ray; local_ray.end(local_ray.launch())"
     # Python loads only the first sitecustomize on its path, so the hook must include this one.
     assert run(program, tmp_path, old, more_hook=(old / "sitecustomize.py").read_text()) == []
+
+
+# No Ray starts: this stand-in for ray.init prints whether `offline` is in effect, and exits.
+STAND_IN = """
+import os, tempfile, ray
+from ray._private.node import Node
+
+def init(**options):
+    print(options["address"], Node.start_api_server.__name__, flush=True)
+    os._exit(0)
+
+ray.init, tempfile.mkdtemp = init, lambda **_: os.environ["HOME"]
+"""
+
+
+def output_of(program: str, folder: Path, *arguments: str, **variables: str) -> str:
+    """Run a program in `folder`, which is also its HOME. Return its stdout and stderr."""
+    (folder / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+    return subprocess.run(
+        [sys.executable, "-c", program, *arguments],
+        cwd=folder,
+        env=inherited | {"HOME": str(folder), "DYNAMO_RAY_HOME": str(folder)} | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=100,
+        check=False,
+    ).stdout
+
+
+@pytest.mark.parametrize(
+    ("call", "variables"),
+    [
+        ("start('a', ray_address='local')", {}),
+        ("attach('a')", {"RAY_ADDRESS": " local"}),
+    ],
+)
+def test_address_local_starts_ray_offline(
+    call: str, variables: dict[str, str], tmp_path: Path
+) -> None:
+    program = f"{STAND_IN}import dynamo_ray; dynamo_ray.{call}"
+    assert output_of(program, tmp_path, **variables) == "local _skip\n"
+
+
+def test_program_owns_the_ray_of_the_address_local(tmp_path: Path) -> None:
+    program = (
+        f"{STAND_IN}ray.init = lambda **_: None\n"
+        "import atexit; atexit.register = lambda *_: None\n"
+        "from dynamo_ray.actors.ray_selection import ensure; print(ensure(None))"
+    )
+    assert output_of(program, tmp_path, RAY_ADDRESS="local") == "True\n"
