@@ -7,12 +7,13 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
 import dynamo_ray
-from dynamo_ray.actors.local_ray import start_here
+from dynamo_ray.actors.local_ray import RAY_SETTINGS, start_here
 
 BATCH = 500
 
@@ -22,11 +23,24 @@ def own_ray() -> Iterator[Path]:
     """Start a private Ray cluster, and yield a temporary directory for the benchmark's data."""
     folder = tempfile.mkdtemp(prefix="drb", dir="/tmp")
     os.environ["DYNAMO_RAY_HOME"] = folder
-    start_here()  # Ray stops when this process exits
+    for name, value in RAY_SETTINGS.items():  # `offline` imports Ray, which reads these
+        os.environ.setdefault(name, value)
+    with _offline():
+        start_here()  # Ray stops when this process exits
     try:
         yield Path(folder)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _offline() -> AbstractContextManager[None]:
+    """Return this checkout's `offline()`. The dynamo_ray that is measured may not have one."""
+    path = Path(__file__).resolve().parents[1] / "dynamo_ray/actors/offline_ray.py"
+    spec = spec_from_file_location("offline_ray", path)
+    assert spec is not None and spec.loader is not None
+    spec.loader.exec_module(module := module_from_spec(spec))
+    block: AbstractContextManager[None] = module.offline()
+    return block
 
 
 def five_nodes(name: str, data_dir: Path, **options: Any) -> dynamo_ray.Cluster:

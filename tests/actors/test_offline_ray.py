@@ -173,3 +173,21 @@ def test_program_owns_the_ray_of_the_address_local(tmp_path: Path) -> None:
         "from dynamo_ray.actors.ray_selection import ensure; print(ensure(None))"
     )
     assert output_of(program, tmp_path, RAY_ADDRESS="local") == "True\n"
+
+
+def test_benchmark_of_an_earlier_release_starts_ray_offline(tmp_path: Path) -> None:
+    old = sources("", tmp_path / "old")
+    (old / "benchmarks").symlink_to(ROOT / "benchmarks")
+    program = f"{STAND_IN}from benchmarks.five import own_ray; own_ray().__enter__()"
+    assert output_of(program, old) == "local _skip\n"
+
+
+def test_benchmark_applies_the_settings_before_it_imports_ray(tmp_path: Path) -> None:
+    (tmp_path / "ray.py").write_text(
+        "import os; print(os.environ.get('RAY_USAGE_STATS_ENABLED'), flush=True); os._exit(0)"
+    )
+    program = (
+        "import tempfile; tempfile.mkdtemp = lambda **_: '.'\n"
+        "from benchmarks.five import own_ray; own_ray().__enter__()"
+    )
+    assert output_of(program, tmp_path, PYTHONPATH=str(ROOT)) == "0\n"
