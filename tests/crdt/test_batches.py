@@ -15,6 +15,7 @@ from dynamo_ray import (
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import state_of
 from tests.crdt.test_requests import on_cluster, recording
+from tests.server.loopback import rest
 
 
 def outcomes(*calls):
@@ -101,7 +102,7 @@ async def test_changes_with_other_quorums_or_lifetimes_are_not_combined(cluster,
 
 @on_cluster()
 async def test_additions_do_not_wait_for_the_read_of_a_removal(cluster, client, monkeypatch):
-    delay(monkeypatch, "get", 60)
+    delay(monkeypatch, "get", 1.5)
     cart = client.shared_set("cart")
     removals = await started(cart.discard("a"), cart.discard("b"))
     await asyncio.gather(cart.add("c"), cart.add("d"))
@@ -182,3 +183,44 @@ async def test_waiting_changes_fail_once_the_client_is_closed(cluster, client):
     tasks = await started(*map(client.shared_set("cart").add, range(3)))
     await client.close()
     assert {type(one) for one in await outcomes(*tasks)} == {ClosedError}
+
+
+@on_cluster()
+async def test_waiting_changes_fail_together_if_no_member_answers(cluster, client):
+    flag = client.shared_flag("flag")
+    await flag.set()
+    cluster.hang("c1")
+    tasks = await started(*(flag.clear() if at % 2 else flag.set() for at in range(40)))
+    _, pending = await asyncio.wait(tasks, timeout=1.5 * client.timeout_s)
+    errors = await outcomes(*tasks)
+    assert not pending
+    assert not any(error.maybe_applied for error in errors[1:])
+    assert not client._changes._schedules
+
+
+@on_cluster()
+async def test_changes_wait_as_long_as_earlier_ones_succeed(cluster, client, monkeypatch):
+    delay(monkeypatch, "put", 0.5)
+    for copy in (lambda: client, lambda: recording(client)[0]):
+        flags = [copy().shared_flag("flag") for _ in range(20)]
+        await asyncio.gather(
+            *(one.clear() if at % 2 else one.set() for at, one in enumerate(flags))
+        )
+
+
+@on_cluster()
+async def test_changes_wait_as_long_as_other_requests_are_answered(cluster, client, monkeypatch):
+    delay(monkeypatch, "put", 3)
+    tasks = await started(*map(client.shared_set("cart").add, range(2)))
+    for _ in range(7):
+        await client.get("other")
+        await asyncio.sleep(1)
+    await asyncio.gather(*tasks)
+
+
+@on_cluster()
+async def test_waiting_change_survives_a_blocked_event_loop(cluster, client):
+    await client.put("warm", b"")
+    tasks = await started(*map(client.shared_set("cart").add, range(2)))
+    rest(client.timeout_s + 0.2)
+    assert (await outcomes(*tasks))[1] is None

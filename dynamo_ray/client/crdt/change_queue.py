@@ -8,6 +8,7 @@ the batches.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Hashable, Sequence
 from contextvars import Context, copy_context
 from copy import copy
@@ -15,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
+from dynamo_ray.client.batching import STALL_GRACE_S, STALL_S
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.crdt.combining import Combination
 from dynamo_ray.core.crdt.entries import Edit
@@ -33,10 +35,11 @@ BEHIND = "timed out behind this client's earlier changes of the shared value"
 
 
 class QueuedChange:
-    """One caller's change. Only one that has to wait gets a `result` and a `context`."""
+    """One caller's change. Only one that has to wait gets a result, a context and a timer."""
 
     result: asyncio.Future[Collection[Entry]]
     context: Context
+    timer: asyncio.TimerHandle
     batch: _Batch | None = None
     sent_until: float | None = None  # the deadline of the write that carries it, if that has begun
 
@@ -71,6 +74,7 @@ class ChangeQueue:
 
     def __init__(self) -> None:
         self._schedules: dict[bytes, Schedule[QueuedChange]] = {}
+        self._written_at = -math.inf  # the event loop's time when a change last succeeded
 
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]:
         """Make a change whose additions have `size` bytes; return the entries that it removed."""
@@ -89,16 +93,38 @@ class ChangeQueue:
     async def _wait(self, change: QueuedChange) -> Collection[Entry]:
         loop = asyncio.get_running_loop()
         change.result, change.context = loop.create_future(), copy_context()
-        timer = loop.call_later(change.patience_s, change.expire, context=Context())
+        if change.timeout_s is None:
+            self._expire_if_silent(change, loop.time(), loop.time())
+        else:
+            change.timer = loop.call_later(change.patience_s, change.expire, context=Context())
         try:
             return await change.result
         finally:
-            timer.cancel()
+            change.timer.cancel()
             if change.batch is not None:
                 change.batch.leave()
             else:
                 key = change.target.key
                 self._start(key, self._schedules[key].withdraw(change))
+
+    def _expire_if_silent(
+        self, change: QueuedChange, since: float, due: float, stall_s: float = STALL_S
+    ) -> None:
+        """Let a change with the default time-out wait only as long as the cluster answers."""
+        client, loop = change.target.client, change.result.get_loop()
+        # A traced copy of the client does not see the replies to other copies.
+        ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)
+        ends_at, now = min(ends_at, since + change.patience_s), loop.time()
+        if ends_at > max(now, due):
+            due = ends_at
+        elif now > due + stall_s:  # the event loop was blocked, so replies may be unread
+            due, stall_s = now + STALL_GRACE_S, 2 * stall_s
+        else:
+            change.expire()
+            return
+        change.timer = loop.call_at(
+            due, self._expire_if_silent, change, since, due, stall_s, context=Context()
+        )
 
     def _finish(self, first: QueuedChange) -> None:
         key = first.target.key
@@ -154,7 +180,9 @@ class ChangeQueue:
     async def _write(
         self, changes: Sequence[QueuedChange], edit: Edit, timeout_s: float | None
     ) -> Collection[Entry]:
-        return await changes[0].target.write(edit, TimeBudget.of(timeout_s))
+        removed = await changes[0].target.write(edit, TimeBudget.of(timeout_s))
+        self._written_at = asyncio.get_running_loop().time()
+        return removed
 
 
 def _fail(changes: list[QueuedChange], error: Exception) -> None:
