@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.actors.offline_ray import RAY_COMMAND
 from tests.upgrade.releases import sources
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -191,3 +192,16 @@ def test_benchmark_applies_the_settings_before_it_imports_ray(tmp_path: Path) ->
         "from benchmarks.five import own_ray; own_ray().__enter__()"
     )
     assert output_of(program, tmp_path, PYTHONPATH=str(ROOT)) == "0\n"
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_unrecognised_ray_start_of_an_earlier_release_fails(
+    is_offline: bool, tmp_path: Path
+) -> None:
+    old = sources("", tmp_path / "old")
+    (old / "ray/scripts").mkdir(parents=True)  # a stand-in for Ray
+    (old / "ray/__init__.py").touch()
+    (old / "ray/scripts/scripts.py").write_text("print('started')")
+    words = [RAY_COMMAND[-1], "start"] if is_offline else ["start"]
+    output = output_of("import ray.scripts.scripts", old, *words, PYTHONPATH=str(old))
+    assert (output == "started\n") if is_offline else ("add it to OFFLINE_RAY" in output)

@@ -32,11 +32,18 @@ COMMITS = {
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
 # Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
-# at startup, and so switches to this checkout's command.
+# at startup, and so switches to this checkout's command. Any other `ray start` fails.
 OFFLINE_RAY = f"""
 import os, sys
 if sys.orig_argv[1:3] == [{str(Path(sys.executable).with_name("ray"))!r}, "start"]:
     os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[2:]])
+
+def refuse_ray_start(event, arguments):
+    if event == "import" and arguments[0].startswith("ray.scripts"):
+        sys.exit(f"{{sys.orig_argv}} would contact other machines; add it to OFFLINE_RAY")
+
+if "start" in sys.orig_argv and {RAY_COMMAND[-1]!r} not in sys.orig_argv:
+    sys.addaudithook(refuse_ray_start)
 """
 
 
