@@ -17,6 +17,8 @@ from dynamo_ray.actors.offline_ray import RAY_COMMAND
 from tests.upgrade.releases import sources
 
 ROOT = Path(__file__).resolve().parents[2]
+# A second safeguard: with this file in HOME, Ray's API server would ask no metadata server.
+BOOTSTRAP = "ray_bootstrap_config.yaml"
 
 HOOK = """
 import ipaddress, os, socket, sys
@@ -75,6 +77,7 @@ STARTS = [
 def run(program: str, folder: Path, *paths: Path, more_hook: str = "") -> list[str]:
     """Run a program that starts Ray, with `folder`/home as HOME. Return the hosts it asked for."""
     (folder / "home").mkdir()
+    (folder / "home" / BOOTSTRAP).write_text("max_workers: 0\n")
     (folder / "sitecustomize.py").write_text(HOOK + more_hook)
     (folder / "blocked").touch()
     # A proxy on this machine would carry a request past the hook.
@@ -112,7 +115,7 @@ def run(program: str, folder: Path, *paths: Path, more_hook: str = "") -> list[s
 def test_ray_contacts_no_other_machine_and_leaves_home_alone(start: str, tmp_path: Path) -> None:
     home = tmp_path / "home"
     assert run(PROGRAM.format(start=start, home=str(home)), tmp_path, ROOT) == ["192.0.2.1"]
-    assert {one.name for one in home.iterdir()} <= {".ray"}  # holds Ray's own token
+    assert {one.name for one in home.iterdir()} <= {BOOTSTRAP, ".ray"}  # .ray holds Ray's token
 
 
 @pytest.mark.ray
@@ -139,7 +142,7 @@ ray.init, tempfile.mkdtemp = init, lambda **_: os.environ["HOME"]
 
 def output_of(program: str, folder: Path, *arguments: str, **variables: str) -> str:
     """Run a program in `folder`, which is also its HOME. Return its stdout and stderr."""
-    (folder / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
+    (folder / BOOTSTRAP).write_text("max_workers: 0\n")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     return subprocess.run(
         [sys.executable, "-c", program, *arguments],
