@@ -695,6 +695,7 @@ def test_strict_put_tries_a_suspected_owner_once_it_is_needed(fault: str) -> Non
 
 def test_strict_put_tries_a_suspected_owner_while_another_one_stalls() -> None:
     at, _, _ = strict_put_with_a_suspected_owner()
+    assert at.on_tick(0.1, WALL) == []
     (last_resort,) = at.on_tick(0.2, WALL)
     assert last_resort.node == OWNERS[2] and at.on_tick(0.3, WALL) == []
     (done,) = to_client(reply(at, last_resort, Merged(), 0.3))

@@ -16,6 +16,7 @@ from dynamo_ray.core.coordination.speculation import (
     MIN_WAIT_S,
     Speculation,
 )
+from dynamo_ray.core.messages.messages import Code, Refused
 
 A, B = b"a", b"b"
 LATE_S = 2 * DEFAULT_P99_S + MIN_REPLY_S + 0.001  # for a node without latency samples
@@ -74,6 +75,15 @@ def test_a_node_is_slow_until_it_persists_something() -> None:
     assert speculation.slow == {A}
     speculation.on_persisted(A)
     assert speculation.slow == frozenset()
+
+
+def test_node_that_is_full_no_longer_counts_as_slow() -> None:
+    for code in (Code.READ_ONLY, Code.NO_MEMORY, Code.EXPIRED):
+        speculation = Speculation()
+        speculation.on_mint(1, A, 0.0)
+        speculation.late(LATE_S, never_heard)
+        speculation.on_reply(1, A, Refused(code), LATE_S)
+        assert bool(speculation.slow) == (code == Code.EXPIRED)
 
 
 def test_suspected_node_no_longer_counts_as_slow() -> None:

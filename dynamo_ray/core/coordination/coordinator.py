@@ -137,7 +137,7 @@ class Coordinator(BaseCoordinator[Operation]):
             self.missed.add(age)
 
     def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
-        # No node was slow when the request began, or the fast path would not have taken it.
+        # No node was slow when a put began, or the fast path would not have taken it.
         return self._operations(request, frozenset())[1]
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:

@@ -208,8 +208,9 @@ class Put:
 
     def retry_deferred(self) -> list[OperationEffect]:
         """Send the put again to the nodes that could not take it, and to skipped owners."""
-        self._deferred.update(self._skipped)
-        self._skipped = ()
+        if self._retry_ticks:  # the other owners have had a whole tick
+            self._deferred.update(self._skipped)
+            self._skipped = ()
         self._retry_ticks += 1
         if self._retry_ticks & (self._retry_ticks - 1):
             return []

@@ -70,7 +70,9 @@ class Speculation:
         return begin_s
 
     def on_reply(self, call: int, node: bytes, message: Any, now: float) -> None:
-        if isinstance(message, Minted | Merged):
+        # A full node acknowledges nothing, so it would otherwise count as slow until it has room.
+        is_full = isinstance(message, Refused) and message.code in (Code.READ_ONLY, Code.NO_MEMORY)
+        if isinstance(message, Minted | Merged) or is_full:
             self.on_persisted(node)
         is_late = isinstance(message, Refused) and message.code == Code.EXPIRED
         if isinstance(message, Minted) or is_late:
