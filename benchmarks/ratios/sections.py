@@ -19,7 +19,7 @@ class Setup(NamedTuple):
 
 
 class Case(NamedTuple):
-    """One of the calls in calls.py, with the load and the cluster under which it is timed."""
+    """A call from calls.py, with the load and the cluster under which it is timed."""
 
     call: str
     load: str

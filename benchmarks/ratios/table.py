@@ -10,7 +10,7 @@ from benchmarks.ratios.loads import Turn
 from benchmarks.ratios.sections import IN_FLIGHT, Case, Row
 
 Rounds = Mapping[Case, Sequence[Turn]]
-"""One checkout's turns of each case, in the order of the rounds."""
+"""The results of each case in one checkout, in the order of the rounds."""
 
 
 def table(

@@ -23,7 +23,7 @@ HOLD_S = 5.0
 
 
 class UpdateLock:
-    """One update's claim on a key. It may be ended at any time, even before it has been taken."""
+    """An update's lock on a key. It may be ended at any time, even before it is acquired."""
 
     __slots__ = ("_turns", "has_ended", "key", "taken_at")
 

@@ -189,7 +189,7 @@ def test_put_with_one_owner_left_needs_a_sloppy_quorum(clock: Clock, strict: boo
 
 
 def overtake(cluster: Cluster) -> None:
-    """Let a put reach two owners, and lose its copy for the third."""
+    """Deliver a put to two owners, and drop its copy for the third."""
     send(cluster, put(b"milk"))
     deliver_to(cluster, *OWNERS[:2])
     cluster.waiting.clear()

@@ -223,7 +223,7 @@ def test_limit_on_hints_holds_within_one_batch_of_the_fast_path() -> None:
 
 @pytest.mark.parametrize("fault", ["failed append", "invalid last row"])
 def test_hints_of_the_fast_path_are_rolled_back(fault: str) -> None:
-    """One key had a hint for another owner before, and the others had none."""
+    """Roll back a batch in which only one key already had a hint, for another owner."""
     node, earlier = Served(NODES[1], with_fast_path=True), Served(NODES[1])
     ask_both((earlier, node), hinted_copies(1, NODES[2]))
     copies = hinted_copies(3)

@@ -35,7 +35,7 @@ BEHIND = "timed out behind this client's earlier changes of the shared value"
 
 
 class QueuedChange:
-    """One caller's change. Only one that has to wait gets a result, a context and a timer."""
+    """A caller's change of a shared value. It gets a future and a timer only if it must wait."""
 
     result: asyncio.Future[Collection[Entry]]
     context: Context
@@ -110,7 +110,7 @@ class ChangeQueue:
     def _expire_if_silent(
         self, change: QueuedChange, since: float, due: float, stall_s: float = STALL_S
     ) -> None:
-        """Let a change with the default time-out wait only as long as the cluster answers."""
+        """Fail a waiting change with the default time-out once the cluster stops answering."""
         client, loop = change.target.client, change.result.get_loop()
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)
