@@ -501,6 +501,8 @@ STORIES = (
             suspect_s=0.3,
             tick_s=0.2,
             sync_s=0.2,
+            # A call between nodes gets half of this time, and a vote may need two writes to this
+            # disk, which take 160 ms.
             timeout_max_s=0.6,
             linger_s=0.3,
             purge_s=0.5,
