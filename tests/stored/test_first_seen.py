@@ -1,0 +1,77 @@
+"""Tests that sets of `first_seen` in their first format (commit 2dd46ba8) stay usable.
+
+That commit wrote the files in `first_seen/`, with three nodes that were stopped gracefully. The
+files are never regenerated. They hold four sets:
+
+- `default`: one call claimed KEYS, and then the call `batch-1` named BATCH.
+- `crawl`: ten concurrent calls, `rows-0` to `rows-90`, each claimed ten of the numbers below 100.
+- `emptied`: `before` was claimed, the set was forgotten, and `after` was claimed.
+- `tasks`: attempt 0 of a task claimed `once` and `twice`, and attempt 2 took `twice` over.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.client import first_seen
+from dynamo_ray.client.exact import AsyncExactKeys
+from dynamo_ray.client.ray_task import Run
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from tests.server.loopback import Loopback
+from tests.server.loopback import run_for_real as run
+from tests.stored.test_exact import get_exact_when_available
+
+FIXTURES = Path(__file__).parent / "first_seen"
+KEYS = ["a", "é", b"\xff", 7, -(2**70), "x" * 5000]
+BATCH = ["a", "b", "b", "7"]
+
+
+async def check_claimed_keys_are_not_granted(exact: AsyncExactKeys) -> None:
+    assert not any(await exact.first_seen([*KEYS, *BATCH]))
+    assert not any(await exact.first_seen(range(100), name="crawl"))
+    assert not any(await exact.first_seen(["after"], name="emptied"))
+    assert not any(await exact.first_seen(["once", "twice"], name="tasks"))
+
+
+async def check_repeated_calls_get_their_answers(exact: AsyncExactKeys) -> None:
+    assert await exact.first_seen(BATCH, call_id="batch-1") == [False, True, False, True]
+    for start in range(0, 100, 10):
+        flags = await exact.first_seen(range(100), name="crawl", call_id=f"rows-{start}")
+        assert flags == [start <= number < start + 10 for number in range(100)]
+
+
+async def check_reruns_get_the_keys_of_earlier_attempts(exact: AsyncExactKeys) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(first_seen, "current_run", lambda: Run(b"task", 1))
+        assert await exact.first_seen(["once", "twice"], name="tasks") == [True, False]
+        patch.setattr(first_seen, "current_run", lambda: Run(b"task", 3))
+        assert await exact.first_seen(["once", "twice"], name="tasks") == [True, True]
+
+
+async def check_new_keys_are_granted_once(exact: AsyncExactKeys) -> None:
+    for is_new in (True, False):
+        assert await exact.first_seen(["a", "new", 8]) == [False, is_new, is_new]
+        assert await exact.first_seen([99, 100, "a"], name="crawl") == [False, is_new, is_new]
+        assert await exact.first_seen(["before"], name="emptied") == [is_new]
+
+
+def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> None:
+    shutil.copytree(FIXTURES / "data", tmp_path / "data")
+    stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
+    cluster = Loopback(stored.folder, nodes=3, coordinators=1)
+    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+
+    async def scenario() -> None:
+        async with cluster:
+            assert not any(node.node.replica.in_doubt for node in cluster.nodes.values())
+            client = await cluster.connect()
+            await get_exact_when_available(client, [f"key-{i}" for i in range(20)])
+            await check_claimed_keys_are_not_granted(client.exact)
+            await check_repeated_calls_get_their_answers(client.exact)
+            await check_reruns_get_the_keys_of_earlier_attempts(client.exact)
+            await check_new_keys_are_granted_once(client.exact)
+
+    run(scenario())
