@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextvars import Context
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
+from dynamo_ray.client.expiry_timer import ExpiryTimer
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
@@ -17,8 +18,6 @@ from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_IN_FLIGHT = 4
 MAX_ROWS = 1000
-STALL_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
-STALL_GRACE_S = 0.5
 
 Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
@@ -116,7 +115,7 @@ class Batch:
         self._waking = 0  # answered batches whose callers have not run yet
         self._is_blocked = False  # the window is full; `_on_room` will be called
         self._held = 0  # operations at the head of the queue whose memory is already counted
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: ExpiryTimer | None = None
 
     def add(self, row: tuple[Any, ...]) -> asyncio.Future[Any]:
         loop = self._loop
@@ -203,18 +202,15 @@ class Batch:
         return [one for one in batch if one[2] <= last]
 
     def _set_timer(self) -> None:
-        ends_at = self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
-        due = max(ends_at, self._loop.time() + 0.001)
-        self._timer = self._loop.call_at(due, self._expire, due, context=Context())
+        self._timer = ExpiryTimer(self._loop, self._first_ends_at, self._expire)
 
-    def _expire(self, due: float, stall_s: float = STALL_S) -> None:
+    def _first_ends_at(self) -> float:
+        if not self._waiting:
+            return -math.inf  # lets the timer end
+        return self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
+
+    def _expire(self) -> None:
         waiting, now, late = self._waiting, self._loop.time(), 0
-        if now > due + stall_s:
-            # The event loop was blocked. Wait briefly, because unread replies may free capacity.
-            # Double the tolerance, so that a loop that is always busy still times out eventually.
-            again = now + STALL_GRACE_S
-            self._timer = self._loop.call_at(again, self._expire, again, 2 * stall_s)
-            return
         self._timer = None
         for _, _, since in waiting:
             if self._sender.ends_at(since, self._options.timeout_s) > now:

@@ -14,8 +14,6 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.client.batching import (
-    STALL_GRACE_S,
-    STALL_S,
     Batch,
     BatchOptions,
     Columns,
@@ -24,6 +22,7 @@ from dynamo_ray.client.batching import (
     Rows,
 )
 from dynamo_ray.client.channels import Channel
+from dynamo_ray.client.expiry_timer import STALL_GRACE_S, STALL_S
 from dynamo_ray.client.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.results import Found

@@ -8,8 +8,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Protocol
 
-from dynamo_ray.client.batching import STALL_S
 from dynamo_ray.client.channels import Channel, Channels, LocalCoordinator
+from dynamo_ray.client.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Refused

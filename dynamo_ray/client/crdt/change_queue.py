@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
-from dynamo_ray.client.batching import STALL_GRACE_S, STALL_S
+from dynamo_ray.client.expiry_timer import ExpiryTimer
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.crdt.combining import Combination
 from dynamo_ray.core.crdt.entries import Edit
@@ -39,7 +39,6 @@ class QueuedChange:
 
     result: asyncio.Future[Collection[Entry]]
     context: Context
-    timer: asyncio.TimerHandle
     batch: _Batch | None = None
     sent_until: float | None = None  # the deadline of the write that carries it, if that has begun
 
@@ -93,38 +92,27 @@ class ChangeQueue:
     async def _wait(self, change: QueuedChange) -> Collection[Entry]:
         loop = asyncio.get_running_loop()
         change.result, change.context = loop.create_future(), copy_context()
+        timer: ExpiryTimer | asyncio.TimerHandle
         if change.timeout_s is None:
-            self._expire_if_silent(change, loop.time(), loop.time())
+            timer = ExpiryTimer(loop, partial(self._ends_at, change, loop.time()), change.expire)
         else:
-            change.timer = loop.call_later(change.patience_s, change.expire, context=Context())
+            timer = loop.call_later(change.patience_s, change.expire, context=Context())
         try:
             return await change.result
         finally:
-            change.timer.cancel()
+            timer.cancel()
             if change.batch is not None:
                 change.batch.leave()
             else:
                 key = change.target.key
                 self._start(key, self._schedules[key].withdraw(change))
 
-    def _expire_if_silent(
-        self, change: QueuedChange, since: float, due: float, stall_s: float = STALL_S
-    ) -> None:
-        """Fail a waiting change with the default time-out once the cluster stops answering."""
-        client, loop = change.target.client, change.result.get_loop()
+    def _ends_at(self, change: QueuedChange, since: float) -> float:
+        """Return when a change with the default time-out fails, if the cluster stays silent."""
+        client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)
-        ends_at, now = min(ends_at, since + change.patience_s), loop.time()
-        if ends_at > max(now, due):
-            due = ends_at
-        elif now > due + stall_s:  # the event loop was blocked, so replies may be unread
-            due, stall_s = now + STALL_GRACE_S, 2 * stall_s
-        else:
-            change.expire()
-            return
-        change.timer = loop.call_at(
-            due, self._expire_if_silent, change, since, due, stall_s, context=Context()
-        )
+        return min(ends_at, since + change.patience_s)
 
     def _finish(self, first: QueuedChange) -> None:
         key = first.target.key
