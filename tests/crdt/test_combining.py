@@ -125,3 +125,32 @@ def test_withdrawing_a_change_does_not_look_at_all_the_others(order, removals):
     assert not any(schedule.withdraw(change) for change in order(waiting))
     assert steps < 100 * len(waiting)
     assert schedule.finish(first.batch_key) == [] and not schedule
+
+
+@pytest.mark.parametrize("blocked", [0, 500, 999])
+def test_withdrawing_a_change_does_not_look_at_all_items_of_a_blocked_one(blocked):
+    hashes = 0
+
+    class Counted(int):
+        def __hash__(self):
+            nonlocal hashes
+            hashes += 1
+            return super().__hash__()
+
+    schedule = Schedule(max_bytes=1000)
+    removal, large = discard(blocked), Change(Edit(tuple(map(Counted, range(1000)))))
+    behind = [add(-at) for at in range(1, 101)]
+    assert [schedule.add(one) for one in (removal, large, *behind)] == [True] + [False] * 101
+    hashes = 0
+    assert not any(schedule.withdraw(change) for change in behind)
+    assert hashes < 5 * len(behind)
+    assert schedule.finish(removal.batch_key) == [[large]]
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_addition_waits_for_the_removals_of_each_of_its_items(order):
+    schedule = Schedule(max_bytes=100)
+    removals = [Change(discard(item).edit, options=item) for item in range(5)]
+    addition = Change(entries.add_items(range(5), None))
+    assert all(map(schedule.add, removals)) and not schedule.add(addition)
+    assert [schedule.finish(one.batch_key) for one in order(removals)] == [[]] * 4 + [[[addition]]]

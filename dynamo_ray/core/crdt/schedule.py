@@ -104,13 +104,17 @@ class _Subjects:
     def __init__(self) -> None:
         # By (whether they add, subject), and then by batch key, in ascending order.
         self._numbers: dict[tuple[bool, Hashable], dict[Hashable, OrderedDict[int, None]]] = {}
+        # By arrival number, the uses that may still conflict with an earlier change.
+        self._unchecked: dict[int, list[tuple[bool, Hashable]]] = {}
 
     def add(self, change: Change, number: int) -> None:
-        for use in _uses(change.edit):
+        self._unchecked[number] = uses = list(_uses(change.edit))
+        for use in uses:
             by_key = self._numbers.setdefault(use, {})
             by_key.setdefault(change.batch_key, OrderedDict())[number] = None
 
     def remove(self, change: Change, number: int) -> None:
+        del self._unchecked[number]
         for use in _uses(change.edit):
             by_key = self._numbers[use]
             del by_key[change.batch_key][number]
@@ -121,11 +125,15 @@ class _Subjects:
 
     def must_wait(self, change: Change, number: int) -> bool:
         """Return whether `change` conflicts with an earlier one that cannot be in its batch."""
-        return any(
-            key != change.batch_key and next(iter(numbers)) < number
-            for adds, subject in _uses(change.edit)
-            for key, numbers in self._numbers.get((not adds, subject), {}).items()
-        )
+        # Earlier changes only ever leave, so a use that has no conflict needs no second look.
+        unchecked = self._unchecked[number]
+        while unchecked:
+            adds, subject = unchecked[-1]
+            for key, numbers in self._numbers.get((not adds, subject), {}).items():
+                if key != change.batch_key and next(iter(numbers)) < number:
+                    return True
+            unchecked.pop()
+        return False
 
 
 def _uses(edit: Edit) -> set[tuple[bool, Hashable]]:
