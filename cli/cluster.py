@@ -90,6 +90,7 @@ def _start(
         read_stored,
     )
     from dynamo_ray.cluster.redis_port import check_free
+    from dynamo_ray.cluster.running import LOCAL_ADDRESS
     from dynamo_ray.profiles import check_mounted, data_dir_to_start, load_profile, load_stopped
 
     old = load_profile(name)
@@ -116,6 +117,8 @@ def _start(
     folder = site.data_dir or data_dir_to_start(name)
     check_mounted(name, folder)
     ray_address = (site.ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
+    if ray_address == LOCAL_ADDRESS:
+        ray_address = ""  # a Ray cluster inside this process would end with the command
     if ray_address:
         from dynamo_ray.cluster import lifecycle
 
@@ -147,9 +150,14 @@ def _is_up(profile: Profile) -> bool:
 
 def _check_same_place(old: Profile, site: SiteOptions) -> None:
     """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
+    from dynamo_ray.cluster.running import LOCAL_ADDRESS
+
+    ray_address = site.ray_address
+    if old.ray.get("started_here") and _normalised(ray_address or "") == LOCAL_ADDRESS:
+        ray_address = None
     for option, wanted, actual in (
         ("--data-dir", site.data_dir and str(site.data_dir.absolute()), old.data_dir),
-        ("--ray-address", site.ray_address, old.ray.get("address") or old.ray_address),
+        ("--ray-address", ray_address, old.ray.get("address") or old.ray_address),
     ):
         if wanted and actual and _normalised(wanted) != _normalised(actual):
             raise CommandError(

@@ -24,15 +24,9 @@ from ray._raylet import (  # type: ignore[attr-defined]
     get_authentication_mode,
 )
 
-from dynamo_ray.actors.local_ray import (
-    TOKEN,
-    keep_token_private,
-    preserve_handlers,
-    reachable,
-    start_here,
-)
+from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
 from dynamo_ray.actors.members import NAMESPACE
-from dynamo_ray.actors.ray_selection import check_fork, wanted_address
+from dynamo_ray.actors.ray_selection import LOCAL_ADDRESS, check_fork, wanted_address
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.server.ray_settings import DAY_S
 
@@ -63,7 +57,7 @@ def attach_ray(address: str | None = None) -> bool:
     """Connect this process to the Ray cluster at `address`, by default the one at RAY_ADDRESS.
 
     Returns False if it was connected already. Raises AuthenticationError if Ray rejects the token,
-    and ClusterNotFoundError if no compatible Ray cluster answers.
+    and ClusterNotFoundError if no compatible Ray cluster answers. Never starts a Ray cluster.
     """
     check_fork()
     if ray.is_initialized():
@@ -72,9 +66,11 @@ def attach_ray(address: str | None = None) -> bool:
     if configured := os.environ.get("RAY_ADDRESS"):
         os.environ["RAY_ADDRESS"] = configured.strip()  # Ray reads it, too
     wanted = wanted_address(address)
-    if wanted == "local":  # Ray would start a cluster that contacts other machines
-        start_here()
-        return True
+    if wanted == LOCAL_ADDRESS:
+        raise ClusterNotFoundError(
+            "the Ray address `local` means a new Ray cluster, in which nothing runs yet, so unset"
+            " RAY_ADDRESS or give the address of a running one as HOST:PORT"
+        )
     if not wanted:
         raise ClusterNotFoundError(
             "this process is not connected to Ray; call ray.init, or set RAY_ADDRESS"

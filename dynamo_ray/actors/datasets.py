@@ -10,6 +10,7 @@ import pyarrow as pa
 import ray
 
 from dynamo_ray.actors.fleet import attach_ray
+from dynamo_ray.actors.ray_selection import LOCAL_ADDRESS, ensure, wanted_address
 
 try:
     import ray.data as ray_data
@@ -76,6 +77,8 @@ def dataset_of(
     `tasks` is the number of read tasks. If it is None, there is one task per CPU when little data
     is expected (`is_small`); otherwise Ray Data chooses the number.
     """
+    if wanted_address(None) == LOCAL_ADDRESS:  # the tasks can run in any Ray cluster
+        ensure(None)
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

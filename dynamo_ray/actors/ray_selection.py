@@ -12,6 +12,8 @@ from contextlib import suppress
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles import is_kept, load_profile, missing, mount_missing
 
+LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
+
 
 class _Forked:
     """The Ray address that a forked process has inherited from its parent, if any.
@@ -69,6 +71,12 @@ def wanted_address(ray_address: str | None) -> str:
     return (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
 
 
+def needs_new_ray(ray_address: str | None) -> bool:
+    """Return whether `ensure` would start a local Ray cluster."""
+    is_local = wanted_address(ray_address) == LOCAL_ADDRESS and not is_connected()
+    return is_local or not is_chosen(ray_address)
+
+
 def ensure(ray_address: str | None) -> bool:
     """Connect to the Ray cluster at `ray_address` or RAY_ADDRESS, or else start a local one.
 
@@ -76,8 +84,7 @@ def ensure(ray_address: str | None) -> bool:
     True if a local Ray cluster was started.
     """
     check_fork()
-    is_local = wanted_address(ray_address) == "local" and not is_connected()
-    if is_local or not is_chosen(ray_address):
+    if needs_new_ray(ray_address):
         from dynamo_ray.actors.local_ray import start_here
 
         start_here()

@@ -313,12 +313,14 @@ def _start(
     exist_ok: bool,
     ray_address: str | None,
 ) -> Cluster:
-    if not ray_selection.is_chosen(ray_address):  # validate before starting a Ray cluster
+    if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
         profiles.check_mounted(name, folder)
         directory.check_start(folder, name, arguments)
         directory.check_host(host or LOOPBACK)
         directory.check_encryption(folder, arguments, host or LOOPBACK)
-        if directory.is_running(folder):
+        if ray_selection.is_chosen(ray_address):  # "local" rules out the Ray cluster it may run in
+            directory.check_not_running(folder, name)
+        elif directory.is_running(folder):
             return _running(name, arguments, exist_ok)
         directory.check_writable(folder)
         redis.check_free(arguments, host or LOOPBACK)

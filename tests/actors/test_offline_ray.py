@@ -9,12 +9,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from dynamo_ray_cli.cluster import CommandError, _check_same_place
 
 from dynamo_ray.actors.offline_ray import RAY_COMMAND
-from tests.upgrade.releases import sources
+from dynamo_ray.profiles import Profile
+from tests.upgrade.releases import COMMAND, sources
 
 ROOT = Path(__file__).resolve().parents[2]
 # A second safeguard: with this file in HOME, Ray's API server would ask no metadata server.
@@ -160,7 +164,7 @@ def output_of(program: str, folder: Path, *arguments: str, **variables: str) -> 
     ("call", "variables"),
     [
         ("start('a', ray_address='local')", {}),
-        ("attach('a')", {"RAY_ADDRESS": " local"}),
+        ("start('a')", {"RAY_ADDRESS": " local"}),
     ],
 )
 def test_address_local_starts_ray_offline(
@@ -168,6 +172,62 @@ def test_address_local_starts_ray_offline(
 ) -> None:
     program = f"{STAND_IN}import dynamo_ray; dynamo_ray.{call}"
     assert output_of(program, tmp_path, **variables) == "local _skip\n"
+
+
+def test_dataset_starts_the_ray_of_the_address_local(tmp_path: Path) -> None:
+    pytest.importorskip("ray.data")
+    program = (
+        f"{STAND_IN}from dynamo_ray.actors.datasets import dataset_of\n"
+        "dataset_of(None, 1, None, None, False)"
+    )
+    assert output_of(program, tmp_path, RAY_ADDRESS="local") == "local _skip\n"
+
+
+@pytest.mark.parametrize("call", ["attach('a')", "connect('a')", "connect('a', transport='ray')"])
+def test_looking_for_a_cluster_at_the_address_local_starts_no_ray(
+    call: str, tmp_path: Path
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(STAND_IN)  # `connect` asks Ray in a subprocess
+    program = f"import dynamo_ray; dynamo_ray.{call}"
+    output = output_of(program, tmp_path, RAY_ADDRESS=" local", PYTHONPATH=str(tmp_path))
+    assert "ClusterNotFoundError: the Ray address `local`" in output.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [("nodes=2, n=3", "SettingsError"), ("host='192.0.2.1'", "members cannot listen at")],
+)
+def test_arguments_are_checked_before_the_ray_of_the_address_local_starts(
+    arguments: str, error: str, tmp_path: Path
+) -> None:
+    program = f"{STAND_IN}import dynamo_ray; dynamo_ray.start('a', {arguments})"
+    assert error in output_of(program, tmp_path, RAY_ADDRESS="local").splitlines()[-1]
+
+
+def test_address_local_is_refused_for_a_cluster_that_runs_in_another_ray(tmp_path: Path) -> None:
+    program = (
+        f"{STAND_IN}from dynamo_ray.cluster import directory, lifecycle\n"
+        "directory.is_running = lambda _: True; lifecycle.start('a', exist_ok=True)"
+    )
+    output = output_of(program, tmp_path, RAY_ADDRESS="local")
+    assert "ClusterExistsError" in output.splitlines()[-1]
+
+
+def test_command_launches_a_lasting_ray_for_the_address_local(tmp_path: Path) -> None:
+    program = (
+        f"{STAND_IN}from dynamo_ray.cluster import running\n"
+        "running.launch = lambda: (os.write(1, b'launched'), os._exit(0))\n"
+        f"{COMMAND}"
+    )
+    assert output_of(program, tmp_path, "start", "a", "--ray-address", "local").endswith("launched")
+
+
+def test_address_local_matches_only_a_ray_that_the_command_launched() -> None:
+    site = SimpleNamespace(data_dir=None, ray_address="local")
+    profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
+    _check_same_place(replace(profile, ray={"started_here": True}), site)
+    with pytest.raises(CommandError, match="not local"):
+        _check_same_place(profile, site)
 
 
 def test_program_owns_the_ray_of_the_address_local(tmp_path: Path) -> None:
