@@ -75,9 +75,18 @@ def sources(commit: str | None, folder: Path) -> Path:
 
 
 def release(place: Path, **more: str) -> dict[str, str]:
-    """Return the environment for a process that imports the release in `place`."""
+    """Return the environment for a process that imports the release in `place`.
+
+    Its HOME is a folder next to `place`.
+    """
+    # OFFLINE_RAY does not cover a head that ray.init starts. With this file, such a head asks no
+    # cloud's metadata server.
+    home = place.with_name("user")
+    if not home.exists():
+        home.mkdir()
+        (home / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
     known = {name: text for name, text in os.environ.items() if name != "RAY_ADDRESS"}
-    return {**known, "PYTHONPATH": str(place), **more}
+    return {**known, "HOME": str(home), "PYTHONPATH": str(place), **more}
 
 
 class Installed:
