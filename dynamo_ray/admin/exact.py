@@ -11,6 +11,7 @@ from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.exact_operations import ExactGets, ExactResult, ExactWrites, ForgottenError
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.messages.summaries import summary_from
 from dynamo_ray.core.reading.listing import ExactRow, TooFewOwners
@@ -143,16 +144,7 @@ async def keys_of(
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
-    part: list[T] = []
-    size = 0
-    for row, more in zip(rows, sizes, strict=True):
-        if part and (len(part) >= BATCH_KEYS or size + more > BATCH_BYTES):
-            yield part
-            part, size = [], 0
-        part.append(row)
-        size += more
-    if part:
-        yield part
+    return batches_of(zip(rows, sizes, strict=True), BATCH_KEYS, BATCH_BYTES)
 
 
 async def scan_exact(

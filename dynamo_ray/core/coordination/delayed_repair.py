@@ -10,8 +10,7 @@ The age comes from system clocks, which may be wrong. That changes only when a r
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
+from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.messages import COLUMNS, Merge, with_rows
 from dynamo_ray.core.versions.repeats import has_marks, marked_puts
 from dynamo_ray.core.versions.version import decode, put_ids_of
@@ -57,15 +56,4 @@ class DelayedRepairs:
     def on_tick(self) -> list[list[bytes]]:
         """Return the keys to read now, in batches whose states fit into one reply."""
         due, self._due, self._new = self._due, self._new, {}
-        return list(self._batches(due))
-
-    def _batches(self, sizes: dict[bytes, int]) -> Iterator[list[bytes]]:
-        batch, total = list[bytes](), 0
-        for key, size in sorted(sizes.items()):
-            if len(batch) == BATCH_KEYS or (batch and total + size > self._batch_bytes):
-                yield batch
-                batch, total = [], 0
-            batch.append(key)
-            total += size
-        if batch:
-            yield batch
+        return list(batches_of(sorted(due.items()), BATCH_KEYS, self._batch_bytes))
