@@ -90,8 +90,13 @@ def _start(
         read_stored,
     )
     from dynamo_ray.cluster.redis_port import check_free
-    from dynamo_ray.cluster.running import LOCAL_ADDRESS
-    from dynamo_ray.profiles import check_mounted, data_dir_to_start, load_profile, load_stopped
+    from dynamo_ray.profiles import (
+        check_mounted,
+        data_dir_to_start,
+        existing_ray,
+        load_profile,
+        load_stopped,
+    )
 
     old = load_profile(name)
     if old and _is_up(old):
@@ -116,9 +121,7 @@ def _start(
         return _report_started(name, as_json)
     folder = site.data_dir or data_dir_to_start(name)
     check_mounted(name, folder)
-    ray_address = (site.ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
-    if ray_address == LOCAL_ADDRESS:
-        ray_address = ""  # a Ray cluster inside this process would end with the command
+    ray_address = existing_ray(site.ray_address)
     if ray_address:
         from dynamo_ray.cluster import lifecycle
 
@@ -150,7 +153,7 @@ def _is_up(profile: Profile) -> bool:
 
 def _check_same_place(old: Profile, site: SiteOptions) -> None:
     """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
-    from dynamo_ray.cluster.running import LOCAL_ADDRESS
+    from dynamo_ray.profiles import LOCAL_ADDRESS
 
     ray_address = site.ray_address
     if old.ray.get("started_here") and _normalised(ray_address or "") == LOCAL_ADDRESS:
@@ -354,10 +357,10 @@ def _name_to_stop(target: Target) -> str | None:
 
 
 def _is_stopped(name: str) -> bool:
-    from dynamo_ray.profiles import data_dir_of, is_held, known_clusters, under_way
+    from dynamo_ray.profiles import data_dir_of, existing_ray, is_held, known_clusters, under_way
 
     is_known = name in known_clusters() and name not in under_way()
-    return is_known and not os.environ.get("RAY_ADDRESS") and not is_held(data_dir_of(name))
+    return is_known and not existing_ray() and not is_held(data_dir_of(name))
 
 
 def _remove_leftovers(name: str) -> None:
@@ -463,9 +466,11 @@ def _check_known(name: str, profile: Profile | None) -> None:
 
 
 def _ray_address(profile: Profile | None) -> str | None:
+    from dynamo_ray.profiles import existing_ray
+
     instance = profile.ray if profile and "token_path" in profile.ray else {}
     known = profile.ray_address if profile else None
-    return instance.get("address") or os.environ.get("RAY_ADDRESS") or known
+    return instance.get("address") or existing_ray() or known
 
 
 def connect_ray(profile: Profile | None) -> str | None:

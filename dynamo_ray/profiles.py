@@ -27,6 +27,13 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
 CHARTER_FILE = "CLUSTER.json"
 TRIES, RETRY_S = 10, 0.01
+LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
+
+
+def existing_ray(ray_address: str | None = None) -> str:
+    """Return `ray_address` or else RAY_ADDRESS, or "" if that names no existing Ray cluster."""
+    wanted = (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
+    return "" if wanted == LOCAL_ADDRESS else wanted
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,8 +26,9 @@ from ray._raylet import (  # type: ignore[attr-defined]
 
 from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
 from dynamo_ray.actors.members import NAMESPACE
-from dynamo_ray.actors.ray_selection import LOCAL_ADDRESS, check_fork, wanted_address
+from dynamo_ray.actors.ray_selection import check_fork, wanted_address
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
+from dynamo_ray.profiles import LOCAL_ADDRESS
 from dynamo_ray.server.ray_settings import DAY_S
 
 PROBE_S = 5.0

@@ -10,7 +10,8 @@ import pyarrow as pa
 import ray
 
 from dynamo_ray.actors.fleet import attach_ray
-from dynamo_ray.actors.ray_selection import LOCAL_ADDRESS, ensure, wanted_address
+from dynamo_ray.actors.ray_selection import ensure, wanted_address
+from dynamo_ray.profiles import LOCAL_ADDRESS
 
 try:
     import ray.data as ray_data

@@ -10,9 +10,7 @@ import sys
 from contextlib import suppress
 
 from dynamo_ray.errors import ClusterNotFoundError
-from dynamo_ray.profiles import is_kept, load_profile, missing, mount_missing
-
-LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
+from dynamo_ray.profiles import LOCAL_ADDRESS, is_kept, load_profile, missing, mount_missing
 
 
 class _Forked:

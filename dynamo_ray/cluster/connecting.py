@@ -9,7 +9,6 @@ Connecting by address and token does not need Ray. A cluster name is looked up i
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +39,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.profiles import (
     Profile,
     check_name,
+    existing_ray,
     found_before,
     is_kept,
     load_profile,
@@ -326,7 +326,7 @@ def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iter
     ray_address = parents_ray()
     ray_is_from_env = not is_connected() and not ray_address
     if ray_is_from_env:
-        ray_address = os.environ.get("RAY_ADDRESS", "").strip()
+        ray_address = existing_ray()
     local_profile = load_profile(name)
     profile = None if needs_ray else local_profile
     problem: DynamoError | None = None

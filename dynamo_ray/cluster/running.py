@@ -17,7 +17,6 @@ from dynamo_ray.actors.local_ray import end as end
 from dynamo_ray.actors.local_ray import launch as launch
 from dynamo_ray.actors.local_ray import leave as leave
 from dynamo_ray.actors.local_ray import use as use
-from dynamo_ray.actors.ray_selection import LOCAL_ADDRESS as LOCAL_ADDRESS
 from dynamo_ray.actors.ray_selection import is_connected
 from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError

@@ -17,7 +17,7 @@ import pytest
 from dynamo_ray_cli.cluster import CommandError, _check_same_place
 
 from dynamo_ray.actors.offline_ray import RAY_COMMAND
-from dynamo_ray.profiles import Profile
+from dynamo_ray.profiles import Profile, save_profile
 from tests.upgrade.releases import COMMAND, sources
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -190,7 +190,20 @@ def test_looking_for_a_cluster_at_the_address_local_starts_no_ray(
     (tmp_path / "sitecustomize.py").write_text(STAND_IN)  # `connect` asks Ray in a subprocess
     program = f"import dynamo_ray; dynamo_ray.{call}"
     output = output_of(program, tmp_path, RAY_ADDRESS=" local", PYTHONPATH=str(tmp_path))
-    assert "ClusterNotFoundError: the Ray address `local`" in output.splitlines()[-1]
+    assert "ClusterNotFoundError" in output.splitlines()[-1]
+
+
+def test_local_cluster_is_found_although_the_ray_address_is_local(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
+    save_profile(Profile("a", "", ["127.0.0.1:1"], "token", ray_address="127.0.0.1:2"))
+    program = (
+        f"{STAND_IN}from dynamo_ray.cluster.connecting import Way, locations_of\n"
+        "print(next(locations_of(Way('a'))).token)"
+    )
+    output = output_of(program, tmp_path, RAY_ADDRESS="local", DYNAMO_RAY_HOME=str(tmp_path))
+    assert output == "token\n"
 
 
 @pytest.mark.parametrize(
