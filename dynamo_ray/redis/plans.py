@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.redis.cell import CommandError, Refusal
 from dynamo_ray.core.redis.jobs import Step
+from dynamo_ray.core.redis.own_keys import PROTECTED, is_own
 from dynamo_ray.redis.replies import Reply
 
 Join = Callable[[list[Reply]], Reply]
@@ -26,6 +27,8 @@ def constant(reply: Reply) -> Plan:
 
 def for_keys(steps: Sequence[Step], combine: Join) -> Plan:
     """Return a plan whose reply is `combine(replies)`, or an error if any step has failed."""
+    if steps[0].writes and any(is_own(step.key) for step in steps):
+        raise Refusal(PROTECTED)  # before any key is written
 
     def join(replies: list[Reply]) -> Reply:
         errors = [reply for reply in replies if isinstance(reply, CommandError)]

@@ -23,7 +23,9 @@ RESERVED_FILES = 512  # for the coordinator's connections to nodes and to other 
 MAX_COMMAND_BYTES = 32 * MIB
 MAX_BUFFERED_BYTES = 512 * MIB  # the input, replies and transactions of all connections
 CHECKS_PER_TICK = 100
-ERROR_CODES = "ERR EXECABORT NOAUTH NOREPLICAS NOSCRIPT OOM TRYAGAIN UNKNOWN WRONGPASS".split()
+ERROR_CODES = (
+    "ERR EXECABORT NOAUTH NOPERM NOREPLICAS NOSCRIPT OOM TRYAGAIN UNKNOWN WRONGPASS".split()
+)
 TOO_MANY = "ERR max number of clients reached; close idle connections, or use a connection pool"
 OUT_OF_BUFFERS = "ERR the server's buffers are full; send less at once, and read replies promptly"
 

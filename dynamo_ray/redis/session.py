@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from dynamo_ray import runtime
 from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal, size_problem
 from dynamo_ray.core.redis.jobs import Step, Words
+from dynamo_ray.core.redis.own_keys import PROTECTED, is_own
 from dynamo_ray.redis import refusals
 from dynamo_ray.redis.arguments import wrong_arity
 from dynamo_ray.redis.commands import COMMANDS, Command, Role
@@ -131,6 +132,8 @@ class Session:
         if command.role is STEP and command.writes:
             if problem := size_problem(self.server.settings.limits, words[1], max(map(len, words))):
                 raise Refusal(problem)
+            if is_own(words[1]):
+                raise Refusal(PROTECTED)
         return transaction.add(partial(self._plan, command, words), words)
 
     def _plan(self, command: Command, words: Words) -> Plan:

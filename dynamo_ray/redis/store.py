@@ -14,10 +14,11 @@ from dynamo_ray import runtime
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
-from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
-from dynamo_ray.core.redis.jobs import InternalError, Job, Step
+from dynamo_ray.core.redis.jobs import InternalError, Job, Step, Words
 from dynamo_ray.core.redis.lanes import Request
+from dynamo_ray.core.redis.own_keys import OWN_PREFIX, is_own, may_be_head
 from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.redis.replies import MAX_REPLY_BYTES, TOO_LONG, Reply
@@ -69,15 +70,20 @@ class Store:
     async def pages(
         self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
     ) -> AsyncIterator[Sequence[bytes]]:
-        """Yield the keys after `after` that begin with `prefix`, in order. Pages may be empty."""
+        """Yield the keys after `after` that begin with `prefix`, in order. Pages may be empty.
+
+        They leave out dynamo_ray's own keys.
+        """
         size = min(first_size, PAGE_KEYS)
         while True:
             page = await self._page(ClientRange(prefix, after, size, 0, True))
-            yield page.keys
+            yield await self._without_own(page.keys)
             if page.last:
                 return
             # Deleted keys count toward a page's size, and there may be many more of them.
             after, size = page.end, min(4 * size, PAGE_KEYS)
+            if after.startswith(OWN_PREFIX):
+                after = max(after, OWN_PREFIX + b"\xff")
 
     def add_job(self, steps: Sequence[Step], writes: bool, on_replies: OnReplies) -> None:
         job = Job(steps, on_replies, runtime.monotonic() + self._timeout_s)
@@ -89,6 +95,13 @@ class Store:
         if self._timer is not None:
             self._timer.cancel()
         self._is_closed = True
+
+    async def _without_own(self, keys: Sequence[bytes]) -> list[bytes]:
+        keys = [key for key in keys if not is_own(key)]
+        if steps := [Step(key, _key_if_own, (), False) for key in keys if may_be_head(key)]:
+            heads = set(await self.results(steps))
+            return [key for key in keys if key not in heads]
+        return keys
 
     async def _page(self, request: ClientRange) -> RangeDone:
         retry_until = runtime.monotonic() + self._timeout_s
@@ -150,6 +163,10 @@ class Store:
         self._scheduler.on_reply(request, reply, runtime.monotonic(), runtime.wall_ms())
         if not self._is_scheduled:
             self._schedule()
+
+
+def _key_if_own(cell: Cell, words: Words) -> bytes | None:
+    return cell.key if cell.is_own else None
 
 
 class _Batch:

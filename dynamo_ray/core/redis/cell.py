@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
+from dynamo_ray.core.redis.own_keys import PROTECTED, is_head, is_own, may_be_head
 from dynamo_ray.core.settings import Limits
 
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
@@ -149,6 +150,11 @@ class Cell:
             raise NeedsRead  # a get shows version 0 for every absent key
         return self._condition
 
+    @property
+    def is_own(self) -> bool:
+        """True if dynamo_ray keeps the key for itself."""
+        return is_own(self.key) or (may_be_head(self.key) and is_head(self.value))
+
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
@@ -157,8 +163,13 @@ class Cell:
         The command's reply is then the sum for an ADD, and otherwise 1 or 0: whether the
         shortcut's condition was met.
         """
+        self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:
             raise NeedsRead(shortcut)
+
+    def _check_owner(self) -> None:
+        if not self.is_changed and self.is_own:
+            raise Refusal(PROTECTED)
 
     def check_size(self, value_bytes: int) -> None:
         if problem := size_problem(self._limits, self.key, value_bytes):
@@ -167,6 +178,7 @@ class Cell:
     def put(self, value: bytes, expiry_ms: int = 0) -> None:
         """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""
         self.check_size(len(value))
+        self._check_owner()
         if expiry_ms == KEEP and self.value is not None:
             self._value, self.is_changed = value, True
         elif 0 < expiry_ms <= self.now_ms:
@@ -176,6 +188,7 @@ class Cell:
             self.is_changed = self._has_new_expiry = True
 
     def delete(self) -> None:
+        self._check_owner()
         self._value, self._expiry_ms = None, 0
         self.is_changed = self._has_new_expiry = True
 

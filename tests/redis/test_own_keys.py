@@ -1,0 +1,95 @@
+"""Redis clients can neither change nor list the keys of first_seen and LangGraph."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from langgraph.checkpoint.base import empty_checkpoint
+
+from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
+from dynamo_ray.redis import store
+from dynamo_ray.redis.commands import COMMANDS
+from tests.redis.harness import Error, serving
+from tests.server.loopback import run
+
+WRITES = """\
+SET K v; SET K v XX; SETEX K 9 v; PSETEX K 9 v; GETSET K v; GETDEL K; GETEX K EX 9; DELEX K IFNE v;
+APPEND K v; SETRANGE K 0 v; INCR K; INCRBY K 2; DECR K; DECRBY K 2; SETBIT K 99999 1;
+BITFIELD K SET u8 99999 1; EXPIRE K 9; EXPIRE K 9 NX; PEXPIRE K 0; EXPIREAT K 1; PEXPIREAT K 1;
+DEL K; UNLINK K; MSET K v; COPY mine K REPLACE; EVAL "redis.pcall('del', KEYS[1])" 1 K"""
+ON_ABSENT_KEYS = ["SETNX K v", "MSETNX K v", "INCRBYFLOAT K 1"]
+
+
+async def contents(client):
+    return {key: (found.value, found.version) async for key, found in client.exact.scan("")}
+
+
+async def fill(client, prefix):
+    """Store a set, an item, and a thread with pages and a large value."""
+    await client.exact.first_seen(["a"], name="crawl")
+    await DynamoRayStore(client, prefix=prefix).aput(("users", "ann"), "likes", {"tea": True})
+    saver = DynamoRaySaver(client, prefix=prefix, ttl_s=3600)
+    config = {"configurable": {"thread_id": "chat", "checkpoint_ns": ""}}
+    for n, size in enumerate([50_000] + [3000] * 20):
+        checkpoint = empty_checkpoint()
+        checkpoint["channel_values"], checkpoint["channel_versions"] = {"c": "x" * size}, {"c": n}
+        config = await saver.aput(config, checkpoint, {}, {"c": n})
+
+
+@pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
+def test_no_command_changes_or_lists_own_keys(tmp_path, monkeypatch, prefix):
+    monkeypatch.setattr(store, "PAGE_KEYS", 2)
+    lines = WRITES.replace("\n", " ").split("; ")
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, client = await cluster.redis(), await cluster.connect()
+            await fill(client, prefix)
+            before = await contents(client)
+            for part in (b"first-seen:", b"/item/", b"/head/", b"/page/", b"/value/", b"/renewed"):
+                assert any(part in key for key in before)
+            await redis("MSET a 1 mine 1")
+            for key, (value, _) in before.items():
+                for line in lines:
+                    reply = await redis(re.sub(r"\bK\b", key.decode(), line))
+                    assert isinstance(reply, Error) and reply.code == "NOPERM", (line, key)
+                assert await redis("GET", key) == value
+            listed = await redis.pipeline("KEYS *", "SCAN 0", "DBSIZE")
+            assert listed == [[b"a", b"mine"], [b"0", [b"a", b"mine"]], 2]
+            assert await redis.pipeline("FLUSHDB", "FLUSHALL", "RANDOMKEY") == ["OK", "OK", None]
+            assert await contents(client) == before
+
+    tested = {line.split()[0].encode() for line in lines + ON_ABSENT_KEYS}
+    untested = {name for name, command in COMMANDS.items() if command.writes} - tested
+    assert untested == {b"FLUSHDB", b"FLUSHALL", b"EVALSHA", b"PERSIST"}
+    run(scenario())
+
+
+def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, client = await cluster.redis(), await cluster.connect()
+            await client.exact.put("langgraph/turn/chat", b"token", ttl_s=100)
+            assert (await redis("PERSIST langgraph/turn/chat")).code == "NOPERM"
+            for line in [*ON_ABSENT_KEYS, "MSET a 1 K 1"]:
+                assert (await redis(line.replace(" K", " dynamo-ray:x"))).code == "NOPERM"
+            for line in ("SET dynamo-ray:x 1", "DEL a dynamo-ray:x"):
+                *_, reply = await redis.pipeline("MULTI", "SET a 1", line, "EXEC")
+                assert reply.code == "EXECABORT"
+            assert await redis("EXISTS a dynamo-ray:x") == 0
+
+    run(scenario())
+
+
+def test_keys_with_similar_names_are_ordinary(tmp_path):
+    keys = b"a/data/b/c/d git/head/main go/turn/5 langgraph:cache:x shop/item/42".split()
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            assert [await redis("INCR", key) for key in keys] == [1] * len(keys)
+            assert await redis.pipeline("KEYS *", "FLUSHDB") == [keys, "OK"]
+            assert await redis("EXISTS", *keys) == 0
+
+    run(scenario())
