@@ -75,7 +75,7 @@ spec:
             # With a wheel and constraints.txt in `dist`, as in docs/machines.md:
             # FROM rayproject/ray:2.61.0-py311
             # COPY dist /tmp/dist
-            # RUN pip install --constraint /tmp/dist/constraints.txt /tmp/dist/dynamo_ray-0.7.0.dev0-*.whl
+            # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.7.0.dev0-*.whl)[lua]"
             image: &image registry.example/dynamo-ray:0.7.0.dev0
             # What each is for is in cluster.yaml. Of gRPC's keepalive, say nothing else.
             env: &settings

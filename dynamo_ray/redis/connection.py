@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
     def _on_values(self, values: Sequence[bytes | None] | None) -> None:
         self._pipeline.is_busy = False
         if values is None:
-            self._pipeline.parser.unread(self._gets)
+            self._pipeline.repeat(self._gets)
         else:
             self._server.commands["get"] += len(values)
             if self._is_plain and len(values) == 1 and len(values[0] or b"") < SMALL_BYTES:

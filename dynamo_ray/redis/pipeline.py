@@ -13,16 +13,22 @@ from functools import partial
 from types import CoroutineType
 from typing import Protocol
 
+from dynamo_ray import runtime
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.commands import COMMANDS
 from dynamo_ray.redis.parser import Parser, ProtocolError
+from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
 from dynamo_ray.redis.plans import Plan, constant, join_all
 from dynamo_ray.redis.replies import Reply
 from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.store import NO_TIME
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
 FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
+# A client has one time-out for its whole pipeline, and may resend all of it then. So once a window
+# has timed out, the commands that wait behind it fail at once, for at most this long.
+FAIL_FAST_S = 0.25
 INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
 
 _log = logging.getLogger("dynamo_ray.redis")
@@ -52,6 +58,8 @@ class Pipeline:
         self._window = FIRST_WINDOW
         self._task: asyncio.Task[Reply] | None = None
         self._task_writes = False
+        self._began = self._fails_until = 0.0
+        self._spent_s = 0.0  # by the next window, on the fast path
 
     @property
     def has_input(self) -> bool:
@@ -83,6 +91,11 @@ class Pipeline:
         else:
             self._output.send(outcome)
 
+    def repeat(self, gets: bytes) -> None:
+        """Run the input next that has failed on the fast path."""
+        self.parser.unread(gets)
+        self._spent_s = TIMEOUT_SHARE * self._session.server.store.timeout_s
+
     def drop_input(self) -> None:
         self.parser = Parser(0)
 
@@ -105,7 +118,11 @@ class Pipeline:
             outcome = session.execute(words)
             plans.append(outcome if type(outcome) is Plan else constant(outcome))
             steps += plans[-1].steps
-        session.server.store.run(steps, partial(self._on_replies, plans))
+        store, self._began = session.server.store, runtime.monotonic()
+        timeout_s, self._spent_s = store.timeout_s - self._spent_s, 0.0
+        if self._fails_until and self._began < self._fails_until:
+            timeout_s = NO_TIME
+        store.run(steps, timeout_s, partial(self._on_replies, plans))
 
     def _on_task(self, task: asyncio.Task[Reply]) -> None:
         self._task = None
@@ -122,6 +139,10 @@ class Pipeline:
 
     def _on_replies(self, plans: Sequence[Plan], replies: list[Reply]) -> None:
         self.is_busy, self.running_bytes = False, 0
+        if not self.has_input:
+            self._fails_until = 0.0
+        elif self._session.server.store.has_timed_out(self._began, replies):
+            self._fails_until = runtime.monotonic() + FAIL_FAST_S
         try:
             size = sum(map(self._output.send, join_all(plans, replies)))
         except Exception:

@@ -18,6 +18,7 @@ from dynamo_ray.redis.store import Ask
 MAX_INPUT_BYTES = 4096
 MAX_GETS = 64  # of one connection at a time
 MAX_KEYS = 192  # a request is sent once it has this many
+TIMEOUT_SHARE = 0.25  # the usual way gets the rest of the time
 LINES = 5  # of one GET
 _STARTS = b"*2\r\n$3\r\nGET\r\n", b"*2\r\n$3\r\nget\r\n"
 
@@ -43,7 +44,7 @@ class PlainGets:
 
     def __init__(self, ask: Ask, timeout_s: float) -> None:
         self._ask = ask
-        self._timeout_s = timeout_s
+        self._timeout_s = TIMEOUT_SHARE * timeout_s
         self._loop = asyncio.get_running_loop()
         self._keys: list[bytes] = []
         self._callers: list[tuple[OnValues, int]] = []  # each with the end of its keys

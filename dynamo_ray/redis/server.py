@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hmac
+import logging
+import math
 import resource
 from collections import Counter
 from collections.abc import Iterable
@@ -24,10 +26,13 @@ MAX_COMMAND_BYTES = 32 * MIB
 MAX_BUFFERED_BYTES = 512 * MIB  # the input, replies and transactions of all connections
 CHECKS_PER_TICK = 100
 ERROR_CODES = (
-    "ERR EXECABORT NOAUTH NOPERM NOREPLICAS NOSCRIPT OOM TRYAGAIN UNKNOWN WRONGPASS".split()
+    "ERR EXECABORT NOAUTH NOPERM NOSCRIPT OOM OVERLOADED UNAVAILABLE UNKNOWN WRONGPASS".split()
 )
-TOO_MANY = "ERR max number of clients reached; close idle connections, or use a connection pool"
+TOO_MANY = "ERR max number of clients reached"  # redis-py compares the whole text
+WARNING_PERIOD_S = 60.0
 OUT_OF_BUFFERS = "ERR the server's buffers are full; send less at once, and read replies promptly"
+
+_log = logging.getLogger("dynamo_ray.redis")
 
 
 class RedisServer:
@@ -49,6 +54,7 @@ class RedisServer:
         self._buffered: dict[Connection, int] = {}
         self._buffered_bytes = 0
         self._unchecked: list[Connection] = []
+        self._warned_at = -math.inf
 
     def is_password(self, given: bytes) -> bool:
         return any(hmac.compare_digest(given, password) for password in self._passwords)
@@ -61,6 +67,13 @@ class RedisServer:
             # that never authenticate cannot lock clients out.
             stranger = next(one for one in self.connections if not one.session.is_authenticated)
             stranger.abort("too_many", TOO_MANY)
+            if (now := runtime.monotonic()) > self._warned_at + WARNING_PERIOD_S:
+                self._warned_at = now
+                _log.warning(
+                    "the Redis port has reached its limit of %d connections; close idle ones, or"
+                    " use a connection pool",
+                    self.max_connections,
+                )
 
     def on_disconnected(self, connection: Connection) -> None:
         self.connections.discard(connection)

@@ -16,11 +16,11 @@ from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
-from dynamo_ray.core.redis.jobs import InternalError, Job, Step, Words
+from dynamo_ray.core.redis.jobs import ClusterError, InternalError, Job, Step, Words
 from dynamo_ray.core.redis.lanes import Request
 from dynamo_ray.core.redis.own_keys import OWN_PREFIX, is_own, may_be_head
 from dynamo_ray.core.redis.scheduler import Scheduler
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.redis.replies import MAX_REPLY_BYTES, TOO_LONG, Reply
 
 Ask = Callable[[Any, float, Callable[[Any], None]], None]
@@ -29,6 +29,13 @@ OnReplies = Callable[[list[Reply]], None]
 KEYS_AT_ONCE = 128  # of one command or transaction, so that other connections get their turn
 # Above this total of replies that are still being collected, the large ones among them fail.
 MAX_COLLECTED_BYTES, LARGE_BYTES = 2 * MAX_REPLY_BYTES, MAX_REPLY_BYTES // 16
+# A job's last attempt may begin at its deadline, and then has this share of `times.timeout_s`. So
+# by default an error comes within 2.7 s. After 3 s, go-redis before 9.22 would resend the command.
+LAST_ATTEMPT_SHARE = 0.35
+LATE_SHARE = 0.5
+PROGRESS_BYTES = 4 * MIB  # a command that has read this much more is large, not stuck
+NO_TIME = -1.0
+"""The time-out of steps that must fail at once, without effect."""
 PAGE_KEYS = 1000
 PAGE_PAUSE_S = 0.1
 
@@ -42,26 +49,25 @@ class Store:
         self.collected_bytes = 0
         self._ask = ask
         self._times = settings.times
-        # Long enough to fail over from a hung owner twice.
-        self._timeout_s = min(2 * settings.times.timeout_s, settings.times.timeout_max_s)
+        self.timeout_s = settings.times.timeout_s
         self._scheduler = Scheduler(runtime.random_bytes(CLIENT_BYTES), settings.limits)
         self._loop = asyncio.get_running_loop()
         self._is_scheduled = self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
 
-    def run(self, steps: Sequence[Step], on_replies: OnReplies) -> None:
+    def run(self, steps: Sequence[Step], timeout_s: float, on_replies: OnReplies) -> None:
         """Run steps, and call `on_replies` later. Only steps on the same key are ordered."""
         if len(steps) == 1:
-            self.add_job(steps, steps[0].writes, on_replies)
+            self.add_job(steps, steps[0].writes, timeout_s, on_replies)
         elif steps:
-            _Batch(self, steps, on_replies).add_jobs()
+            _Batch(self, steps, timeout_s, on_replies).add_jobs()
         else:
             self._loop.call_soon(on_replies, [])
 
     async def results(self, steps: Sequence[Step]) -> list[Reply]:
         """Run steps and return their replies. Raises the first error among them."""
-        replies: list[Reply] = await self._called_back(partial(self.run, steps))
+        replies: list[Reply] = await self._called_back(partial(self.run, steps, self.timeout_s))
         for reply in replies:
             if isinstance(reply, CommandError):
                 raise reply
@@ -85,11 +91,19 @@ class Store:
             if after.startswith(OWN_PREFIX):
                 after = max(after, OWN_PREFIX + b"\xff")
 
-    def add_job(self, steps: Sequence[Step], writes: bool, on_replies: OnReplies) -> None:
-        job = Job(steps, on_replies, runtime.monotonic() + self._timeout_s)
+    def add_job(
+        self, steps: Sequence[Step], writes: bool, timeout_s: float, on_replies: OnReplies
+    ) -> Job:
+        job = Job(steps, on_replies, runtime.monotonic() + timeout_s)
         self._scheduler.add(job, writes)
         if not self._is_scheduled:
             self._schedule()
+        return job
+
+    def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
+        """Return whether the cluster has failed steps, and has kept them waiting for that."""
+        is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
+        return is_late and any(type(reply) is ClusterError for reply in replies)
 
     def close(self) -> None:
         if self._timer is not None:
@@ -104,7 +118,7 @@ class Store:
         return keys
 
     async def _page(self, request: ClientRange) -> RangeDone:
-        retry_until = runtime.monotonic() + self._timeout_s
+        retry_until = runtime.monotonic() + self.timeout_s
         while True:
             # The first listing after an idle period can take seconds.
             expires = runtime.monotonic() + self._times.timeout_max_s
@@ -138,7 +152,9 @@ class Store:
         self._is_scheduled = False
         scheduler, now = self._scheduler, runtime.monotonic()
         for request, message in scheduler.advance(now, runtime.wall_ms()):
-            self._ask(message, now + self._timeout_s, partial(self._on_reply, request))
+            deadline = min([job.deadline for row in request.rows for job in row.jobs])
+            expires = min(deadline, now + self.timeout_s) + LAST_ATTEMPT_SHARE * self.timeout_s
+            self._ask(message, expires, partial(self._on_reply, request))
         finished, scheduler.finished = scheduler.finished, []
         for job in finished:
             try:
@@ -172,21 +188,26 @@ def _key_if_own(cell: Cell, words: Words) -> bytes | None:
 class _Batch:
     """Steps on any keys: one job per key, a limited number of them at a time."""
 
-    def __init__(self, store: Store, steps: Sequence[Step], on_replies: OnReplies) -> None:
+    def __init__(
+        self, store: Store, steps: Sequence[Step], timeout_s: float, on_replies: OnReplies
+    ) -> None:
         self._store, self._steps, self._on_replies = store, steps, on_replies
+        self._timeout_s, self._began = timeout_s, 0.0
         indexes: dict[bytes, list[int]] = {}
         for at, step in enumerate(steps):
             indexes.setdefault(step.key, []).append(at)
         self._unsent = iter(indexes.values())
         self._replies: list[Reply] = [None] * len(steps)
-        self._open = self._size = 0
+        self._open = self._size = self._extended_size = 0
 
     def add_jobs(self) -> None:
+        self._began, self._jobs = runtime.monotonic(), list[Job]()
         for indexes in islice(self._unsent, KEYS_AT_ONCE):
             steps = [self._steps[at] for at in indexes]
             writes = any([step.writes for step in steps])
             self._open += 1
-            self._store.add_job(steps, writes, partial(self._on_job, indexes))
+            on_job = partial(self._on_job, indexes)
+            self._jobs.append(self._store.add_job(steps, writes, self._timeout_s, on_job))
         if not self._open:
             self._store.collected_bytes -= self._size
             self._on_replies(self._replies)
@@ -194,6 +215,12 @@ class _Batch:
     def _on_job(self, indexes: list[int], replies: list[Reply]) -> None:
         for at, reply in zip(indexes, replies, strict=True):
             self._replies[at] = self._kept(reply) if type(reply) is bytes else reply
+        if self._store.has_timed_out(self._began, replies):
+            self._timeout_s = NO_TIME  # or each group of keys would wait as long again
+        elif self._size > self._extended_size + PROGRESS_BYTES:
+            self._extended_size, deadline = self._size, runtime.monotonic() + self._timeout_s
+            for job in self._jobs:
+                job.deadline = max(job.deadline, deadline)
         self._open -= 1
         if not self._open:
             self.add_jobs()

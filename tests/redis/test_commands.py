@@ -241,7 +241,7 @@ def test_get_that_fails_on_the_fast_path_keeps_its_place_among_the_replies(tmp_p
                 cluster.hang(name)
             redis.writer.write(request("GET", "a"))
             await asyncio.sleep(0.1)
-            assert (await redis("PING")).code == "NOREPLICAS"
+            assert (await redis("PING")).code == "UNAVAILABLE"
             assert await redis.read() == "PONG"
 
     run(scenario())

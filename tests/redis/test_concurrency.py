@@ -178,7 +178,7 @@ def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
             cluster.hang(third)
             assert (await redis("INCR a")).code == "UNKNOWN"
             for line in ("INCR a", "GET a", "KEYS *", "MSET a 1 b 2"):
-                assert (await redis(line)).code == "NOREPLICAS"
+                assert (await redis(line)).code == "UNAVAILABLE"
             cluster.wake(second)
             await asyncio.sleep(10)
             assert await redis("GET a") in (b"2", b"3")

@@ -192,7 +192,7 @@ def test_a_connection_over_the_limit_is_told_so(tmp_path, run):
             server.max_connections = 5
             clients = [await cluster.redis() for _ in range(5)]
             late = await cluster.redis(logs_in=False)
-            assert await late.read() == servers.TOO_MANY
+            assert await late.read() == "ERR max number of clients reached"
             assert await is_closed(late)
             assert [await client("PING") for client in clients] == ["PONG"] * 5
             clients[0].writer.close()

@@ -139,7 +139,7 @@ def test_get_is_never_answered_by_a_read_that_was_sent_before_it():
     [
         (Code.UNKNOWN, "UNKNOWN"),
         (Code.TOO_LONG, "UNKNOWN"),
-        (Code.UNAVAILABLE, "NOREPLICAS"),
+        (Code.UNAVAILABLE, "UNAVAILABLE"),
         (Code.NO_MEMORY, "OOM"),
     ],
 )
@@ -160,7 +160,7 @@ def test_operation_without_effect_is_retried_until_the_deadline(line, code):
         for ask in driver.asks(max(0, (driver.scheduler.wakes_at() or 0) - driver.now)):
             ids += ask.message.ids
             driver.scheduler.on_reply(ask.request, Refused(code, ""), driver.now, WALL_MS)
-    assert driver.code(job) == "TRYAGAIN" and TIMEOUT_S < driver.now < TIMEOUT_S + 0.1
+    assert driver.code(job) == "OVERLOADED" and TIMEOUT_S < driver.now < TIMEOUT_S + 0.1
     assert 10 < len(ids) < 1000 and (line == "GET a" or len(set(ids)) == len(ids))
     assert not driver.scheduler._writers and driver.scheduler.wakes_at() is None
 
@@ -178,7 +178,7 @@ def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
     driver.answer(read, (End.DONE, 1, b"0"))
     driver.answer(*driver.asks(), (End.DONE, 1, b"0"))
     assert operations(*driver.asks())[0][1] == b"0later"
-    assert (driver.replies(blocker), driver.code(early)) == ([b"OK"], "TRYAGAIN")
+    assert (driver.replies(blocker), driver.code(early)) == ([b"OK"], "OVERLOADED")
     assert driver.replies(later) is None
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dynamo_ray.core.messages.messages import Code, Failure
 
 # Each error code tells the client whether the command may have taken effect. Only UNKNOWN may have.
+# Redis' own codes, such as NOREPLICAS, TRYAGAIN and CLUSTERDOWN, must not be used. After those,
+# go-redis resends a whole pipeline, whose commands on other keys have taken effect here.
 UNKNOWN = (
     "UNKNOWN the key's owners did not confirm the command in time, so it may or may not take"
     " effect; read the key before you repeat it"
 )
 NO_MAJORITY = (
-    "NOREPLICAS no majority of the key's owners is available, so the command had no effect;"
+    "UNAVAILABLE no majority of the key's owners is available, so the command had no effect;"
     " retry later, and see `dynamo-ray status`"
 )
 FULL = (
@@ -18,10 +20,10 @@ FULL = (
     " nodes, and see `dynamo-ray status`"
 )
 OVERLOADED = (
-    "TRYAGAIN the cluster did not get to the command in time, so it had no effect; retry later"
+    "OVERLOADED the cluster did not get to the command in time, so it had no effect; retry later"
 )
 CONTENDED = (
-    "TRYAGAIN other clients kept changing the key, so the command had no effect; retry later"
+    "OVERLOADED other clients kept changing the key, so the command had no effect; retry later"
 )
 # The operation was not applied, and may succeed a moment later.
 TRANSIENT = frozenset({Code.OVERLOADED, Code.EXPIRED, Code.NOT_READY, Code.OTHER_EPOCH})

@@ -15,6 +15,10 @@ MAX_WORK_BYTES = 256 * 1024 * 1024
 TOO_MUCH_WORK = "ERR too many commands on one large value at once; send fewer of them together"
 
 
+class ClusterError(CommandError):
+    """The reply to a job that the key's owners have refused, or have not answered."""
+
+
 class InternalError(CommandError):
     """The reply to a job in which a step raised the unexpected exception `bug`."""
 
@@ -70,4 +74,4 @@ class Job:
         self.tries = 0
 
     def fail(self, text: str) -> None:
-        self.replies = [CommandError(text)] * len(self.steps)
+        self.replies = [ClusterError(text)] * len(self.steps)
