@@ -516,7 +516,7 @@ class NodeServer(Member):
             "bytes": replica.queue.held,
             "doubted": len(replica.in_doubt),
             "owned": len(replica.owned),
-            "strays": self.node.receiver.strays,
+            "strays": self.node.strays,
             "weight": self.record.weight if self.record else 0,
             "zone": self.record.zone if self.record else "",
             "handover": self.node.handover.status(self._name),

@@ -374,4 +374,4 @@ class NodeHost(Host):
         """True if a leaving node has handed over all its slots and copies, so it can be removed."""
         if not self.has_record or self.is_busy or self.weight:
             return False
-        return not (self.replica.owned or self.replica.hints or self.node.receiver.strays)
+        return not (self.replica.owned or self.replica.hints or self.node.strays)

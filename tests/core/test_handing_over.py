@@ -193,9 +193,10 @@ def test_slot_sealed_during_another_publication_is_published_next() -> None:
         asked = handover.on_peer(question.message, answer_of(question.message), 1000)
     assert isinstance(question.message, Seal)
     assert handover.on_published(True) == [Publish({FIRST: Slot(1, D)})]
-    assert handover._replica.handed_over == {} and handover._completed == 0
+    assert handover._replica.unconfirmed == set() and handover._completed == 0
+    handover._replica.owned = frozenset()  # the server applies the new view first
     handover.on_published(True)
-    assert handover._replica.handed_over == {0: D} and handover._completed == 1
+    assert handover._replica.unconfirmed == {0} and handover._completed == 1
 
 
 def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:

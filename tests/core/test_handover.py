@@ -51,6 +51,8 @@ from tests.core.moving import (
 TO_B = {0: transfer_request(B)}
 MANY = keys(3 * PAGE_KEYS)
 
+SEALS_OF_A_MOVE = 2  # one seals the move, and one asks the receiver to confirm it
+
 
 def world(count: int = 20, **known: Any) -> World:
     """Return a cluster in which A has `count` keys and a request to move its only slot to B."""
@@ -114,7 +116,7 @@ def test_large_partition_is_compared_again_before_it_closes() -> None:
     at.run()
     assert seen == [(0, False), (len(MANY), False), (len(MANY), True)]
     assert at.disks[B][0] == MANY
-    assert at.kinds[0] == "Offer" and at.kinds.count("Seal") == 1
+    assert at.kinds[0] == "Offer" and at.kinds.count("Seal") == SEALS_OF_A_MOVE
 
 
 def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
@@ -239,7 +241,7 @@ def test_partition_written_faster_than_sent_moves_without_pauses(
             at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
         at.tick()
         assert at.now_ms < 60_000
-    assert at.kinds.count("Seal") == 1, "the partition is closed only once"
+    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE, "the partition is closed only once"
     received, left = at.disks[B][0], at.disks[A][0]  # A has started to delete its copy
     assert received.keys() == keys(1000).keys() and received.items() >= left.items()
 
@@ -267,7 +269,7 @@ def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
     at.run(10)
     sent = at.disks[B][0]
     assert at.published and sent.keys() == keys(20).keys() and sent[b"k0000"] != value_of(0)
-    assert at.kinds.count("Seal") == 1
+    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE
 
 
 def test_slots_for_different_receivers_are_published_together() -> None:
@@ -280,7 +282,7 @@ def test_slots_for_different_receivers_are_published_together() -> None:
     copied: list[bytes] = []
     at.on_sent = lambda message: at.nodes[A].handover.closed or copied.append(at.sent[-1][0])
     at.run()
-    assert [node for node, _ in groupby(copied)] == [B, C]
+    assert [node for node, _ in groupby(copied)] == [B, C, B, C], "copied, then confirmed"
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
     assert at.disks[B][0] == keys(5) and at.disks[C][1] == keys(7, "l")
 

@@ -222,12 +222,12 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
 
 def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
     at = World(ALONE, {A: [keys(3)]})
-    receiver = at.nodes[A].receiver
-    assert receiver.strays == 0
+    node = at.nodes[A]
+    assert node.strays == 0
     at.learn(A, View(slots={0: Slot(1, B)}))
-    assert receiver.strays == 1 and not len(at.nodes[A].replica.hints)
+    assert node.strays == 1 and not len(at.nodes[A].replica.hints)
     at.nodes[A].replica.handed_over[0] = B
-    assert receiver.strays == 0
+    assert node.strays == 0
 
 
 def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:

@@ -78,6 +78,8 @@ class Acceptor:
         """The lines of each partition in which this node owns a slot and has all its votes."""
         self.without_votes: set[int] = set()
         """The partitions in which this node owns a slot but lacks its earlier votes."""
+        self.spare: set[int] = set()
+        """The partitions of other nodes whose registers this node keeps (spare_votes.py)."""
         self.founding: dict[int, tuple[int, int]] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.first_seen: dict[KeyRef, tuple[bytes, int]] = {}
@@ -94,6 +96,7 @@ class Acceptor:
         self._slots = dict(self._owned(placement))
         self.voting.clear()
         self.without_votes.clear()
+        self.spare.clear()
         for partition in self._slots:
             self._update_votes(partition)
         kept: list[Row] = []
@@ -103,14 +106,25 @@ class Acceptor:
             memory, owned = self.memory(partition), self._slots.get(partition)
             if owned is not None:
                 now = memory.kept(*owned, owned[0] % self._copies)
-            else:
-                now = memory.given(self._me, placement.view.slots)
-                # The new owner has fsynced the registers. A replaced node deletes nothing.
-                if now is not memory and self._me not in placement.view.ends:
-                    kept += [(partition, key, None) for key in stored if key != META_KEY]
-            if now is not memory:
+                kept += [] if now is memory else [self.store(partition, now)]
+            elif (now := memory.given(self._me, slots)) is memory:
+                continue
+            elif self._me in placement.view.ends:  # a replaced node deletes nothing
                 kept.append(self.store(partition, now))
+            elif self._copies == 1:
+                self.spare.add(partition)
+            else:  # the new owner has fsynced the registers, or recovers them from the others
+                kept += self._drop(partition)
         return [self.registers.put(kept)] if kept else []
+
+    def drop_spare(self, partition: int) -> list[Row]:
+        """Delete the registers of a partition in `spare`, whose owner has been seen to vote."""
+        return self._drop(partition) if partition in self.spare else []
+
+    def _drop(self, partition: int) -> list[Row]:
+        keys = [key for key in self.registers.maps[partition] if key != META_KEY]
+        revoked = self.store(partition, self.memory(partition)._replace(held=b""))
+        return [*((partition, key, None) for key in keys), revoked]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
         """Yield (partition, (slot, generation)) for each slot that this node owns."""
@@ -181,6 +195,8 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def store(self, partition: int, memory: PartitionMeta) -> Row:
+        if self.spare and memory.held != self.memory(partition).held:
+            self.spare.discard(partition)  # the registers were deleted, or a move replaces them
         self._metadata[partition] = memory
         self._update_votes(partition)
         return partition, META_KEY, memory.to_bytes()

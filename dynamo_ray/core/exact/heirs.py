@@ -5,7 +5,9 @@ overlap with every majority. Those owners first store the new line, so that dela
 lost node no longer count. The heir then logs the registers and starts to vote.
 
 If too many other owners have lost their votes too, the heir waits until an operator accepts the
-data loss, and then merges what remains. See the rule one-vote-history in docs/architecture.md.
+data loss, and then merges what remains. With N = 1 there is no other owner, so it merges at once
+what other nodes have kept from a move (spare_votes.py).
+See the rule one-vote-history in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
+PATIENCE_MS = 5000  # how long an heir at N = 1 waits for unreachable nodes
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -72,6 +75,8 @@ class VoteRecovery:
         self._begun: dict[int, bytes] = {}  # partition -> the line that this run began
         self._id = b""
         self._accepts_loss: set[int] = set()
+        self._whole_ms: int | None = None  # when this node last had all votes, or started
+        self._absent: frozenset[bytes] = frozenset()  # the nodes that are no longer waited for
 
     @property
     def needed(self) -> int:
@@ -102,6 +107,9 @@ class VoteRecovery:
         if not self._id:
             return []
         without_votes = self._acceptor.without_votes
+        if not without_votes or self._whole_ms is None:
+            self._whole_ms = now_ms
+        self._absent = unreachable if now_ms - self._whole_ms > PATIENCE_MS else frozenset()
         for partition in self._heirs.keys() - without_votes:
             del self._heirs[partition]
         out: list[Any] = []
@@ -109,7 +117,9 @@ class VoteRecovery:
         for partition in due[: max(0, MAX_RECOVERIES - len(self._heirs))]:
             out += self._begin(partition, now_ms)
         for partition, heir in list(self._heirs.items()):
-            if now_ms - heir.since_ms > RETRY_MS:
+            if self._has_all_that_remains(partition, heir):
+                out.append(self._recover_with_loss(partition, heir))
+            elif now_ms - heir.since_ms > RETRY_MS:
                 heir.since_ms = now_ms
                 out += self._request_from_others(partition, heir, unreachable)
         return out
@@ -134,12 +144,24 @@ class VoteRecovery:
             heir.after[node] = reply.keys[-1]
             return self._request(partition, heir, node)
         heir.copied.add(node)
-        if partition not in self._accepts_loss:
-            is_enough = len(heir.copied) >= self.needed
-            return [self._begin_voting(partition, heir)] if is_enough else []
+        if self._has_all_that_remains(partition, heir):
+            return [self._recover_with_loss(partition, heir)]
+        is_enough = not self._may_lose(partition) and len(heir.copied) >= self.needed
+        return [self._begin_voting(partition, heir)] if is_enough else []
+
+    def _may_lose(self, partition: int) -> bool:
+        return self._ring.copies == 1 or partition in self._accepts_loss
+
+    def _sources(self, partition: int) -> list[bytes]:
+        """Return the other nodes that may have registers of the partition."""
+        ring = self._ring
+        nodes = ring.owners(partition) if ring.copies > 1 else [one.node for one in ring.members]
+        return [node for node in nodes if node != self._me]
+
+    def _has_all_that_remains(self, partition: int, heir: Heir) -> bool:
         # Wait for all other owners: one that was unreachable may have what the others lack.
-        is_all = len(heir.copied) == self._ring.copies - 1
-        return [self._recover_with_loss(partition, heir)] if is_all else []
+        excused = self._absent if self._ring.copies == 1 else frozenset()
+        return self._may_lose(partition) and (heir.copied | excused) >= {*self._sources(partition)}
 
     def on_inherit(self, to: Any, message: Inherit) -> list[PersistVotes | Reply]:
         """Answer an heir's request for a page of this node's registers."""
@@ -152,6 +174,8 @@ class VoteRecovery:
             reply: Any = Inherited([], [], b"", memory.lines, True)
         elif not acceptor.votes_for(partition) and not message.accepts_loss:
             reply = VOTES_MISSING
+        elif self._ring.copies == 1 and not memory.held:  # at most the rest of a failed move
+            reply = Inherited([], [], memory.to_bytes(), b"", True)
         else:
             keys, registers, is_last = self._page(partition, message.after)
             reply = Inherited(keys, registers, memory.to_bytes(), b"", is_last)
@@ -179,7 +203,7 @@ class VoteRecovery:
             self._begun[partition] = line_of(lines, copy)
             yield acceptor.registers.put([acceptor.store(partition, memory)])
         self._heirs[partition] = heir = Heir(memory.lines, now_ms)
-        if self._ring.copies == 1:  # there is no other owner to copy from
+        if self._has_all_that_remains(partition, heir):
             yield self._recover_with_loss(partition, heir)
         else:
             yield from self._request_from_others(partition, heir, frozenset())
@@ -188,13 +212,13 @@ class VoteRecovery:
         self, partition: int, heir: Heir, unreachable: frozenset[bytes]
     ) -> Iterator[Any]:
         # Pending requests are not repeated, because they time out by themselves.
-        skipped = {self._me, *heir.copied, *heir.open_requests, *unreachable}
-        for node in self._ring.owners(partition):
+        skipped = {*heir.copied, *heir.open_requests, *unreachable}
+        for node in self._sources(partition):
             if node not in skipped:
                 yield from self._request(partition, heir, node)
 
     def _request(self, partition: int, heir: Heir, node: bytes) -> list[Any]:
-        after, accepts_loss = heir.after.get(node, b""), partition in self._accepts_loss
+        after, accepts_loss = heir.after.get(node, b""), self._may_lose(partition)
         heir.open_requests[node] = request = Inherit(partition, heir.lines, after, accepts_loss)
         return [Send(node, request)]
 

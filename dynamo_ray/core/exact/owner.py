@@ -16,6 +16,7 @@ from dynamo_ray.core.exact.heirs import VoteRecovery
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
+from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
@@ -50,6 +51,7 @@ class ExactOwner:
         self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
         self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
+        self._spare = SpareVotes(self.acceptor)
         self._remover = Remover(me, self.acceptor, self._proposer, ring, page_bytes)
         self._sweep = ExactSweeper(me, self.acceptor, self._remover, ring)
         self._ring = ring
@@ -158,6 +160,7 @@ class ExactOwner:
             out += self._record_founding()
         out += self._proposer.on_tick(now_ms, unreachable)
         out += self._heirs.on_tick(now_ms, unreachable)
+        out += self._spare.on_tick(self._ring, unreachable)
         out += self._sweep.on_tick(now_ms, unreachable)
         return self._route_local(out)
 
@@ -185,6 +188,8 @@ class ExactOwner:
         return [*out, *self.registers.reply_after_all(to, Forgotten())]
 
     def _on_reply(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
+        if self._spare.has_sent(request):
+            return [*self._spare.on_peer(request, reply)]
         if isinstance(request, Inherit):
             return self._heirs.on_peer(node, request, reply, now_ms)
         if self._proposer.has_sent(request):

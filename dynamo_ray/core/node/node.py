@@ -194,6 +194,12 @@ class Node:
         # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.handover.inheriting
 
+    @property
+    def strays(self) -> int:
+        """The number of other nodes' partitions of which this node may hold the only data."""
+        spare = self.exact.acceptor.spare if self.exact is not None else set()
+        return len(self.receiver.strays | spare)
+
     def on_request(
         self,
         to: Any,

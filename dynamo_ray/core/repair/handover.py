@@ -1,6 +1,6 @@
 """The giver's side of a slot move, which runs while both nodes keep serving requests.
 
-A move has four steps:
+A move has five steps:
 
     1. The giver copies the slot's data to the receiver until little is left.
     2. It refuses writes to the partition for a few tenths of a second, and sends the rest. The code
@@ -8,6 +8,7 @@ A move has four steps:
     3. The receiver fsyncs the data, and records on disk that it must not delete that data. The code
        calls this *sealing* the move.
     4. The giver publishes the receiver as the slot's new owner in the view.
+    5. The giver keeps its copy until the receiver confirms that it has taken over (release.py).
 
 See the rule sealed-handover in docs/architecture.md.
 """
@@ -30,6 +31,7 @@ from dynamo_ray.core.messages.exact import Entrust
 from dynamo_ray.core.messages.messages import Effect, Send, Wake
 from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
+from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.repair.takeover import SlotTakeover
@@ -171,8 +173,10 @@ class SlotTransfer:
             return []
         if self.votes is not None and not self.votes.is_complete:
             return self._send_votes(self.votes)
-        generation = self.request.generation + 1
-        return self._send(Seal(self.partition, self.slot, generation, self._token))
+        return self._send(self.seal())
+
+    def seal(self) -> Seal:
+        return Seal(self.partition, self.slot, self.request.generation + 1, self._token)
 
     def _begin(self, step: Step) -> None:
         self.step = step
@@ -250,6 +254,7 @@ class Handover:
         self._givers = 1
         self._taken_back: dict[int, Slot] = {}
         self._inheriting = SlotTakeover(replica.node)
+        self._release = Release(replica)
         self._retry_at_ms: dict[int, int] = {}
         self._unthrottled: set[int] = set()
         self._transfers: dict[int, SlotTransfer] = {}
@@ -262,7 +267,7 @@ class Handover:
 
     @property
     def is_idle(self) -> bool:
-        return not (
+        return self._release.is_idle and not (
             self._transfers or self._transfer_requests or self._inheriting.slots or self._taken_back
         )
 
@@ -283,6 +288,7 @@ class Handover:
         self._givers = len({placement.ring.slots[slot] for slot in placement.under_way}) or 1
         self._taken_back = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
+        self._release.on_placement(placement)
         # Inherited partitions came without a move, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
         for transfer in list(self._transfers.values()):
@@ -305,6 +311,7 @@ class Handover:
         if self.is_idle:
             return []
         out: list[Out] = [*self._inheriting.exchanges_due(unreachable)]
+        out += self._release.on_tick(unreachable)
         for transfer in self._transfers.values():
             if transfer.should_abort(now_ms, unreachable):
                 transfer.step = Step.FAILED
@@ -322,10 +329,14 @@ class Handover:
         return out + self._advance()
 
     def has_sent(self, request: Any) -> bool:
-        return any(transfer.has_sent(request) for transfer in self._transfers.values())
+        transfers = self._transfers.values()
+        return self._release.has_sent(request) or any(one.has_sent(request) for one in transfers)
 
     def on_peer(self, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
         self._now_ms = max(self._now_ms, now_ms)
+        if self._release.has_sent(request):
+            self._release.on_peer(request, reply)
+            return []
         transfer = next(one for one in self._transfers.values() if one.has_sent(request))
         out: list[Out] = [*transfer.on_peer(request, reply, self._now_ms)]
         if transfer.step is Step.FAILED:
@@ -339,7 +350,7 @@ class Handover:
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
             if is_durable:
                 self._completed += 1
-                self._replica.handed_over[transfer.partition] = transfer.request.receiver
+                self._release.on_published(transfer.request.receiver, transfer.seal())
                 receivers[transfer.request.receiver] = None
                 self._end_transfer(transfer)
                 self._unthrottled.discard(transfer.slot)

@@ -4,9 +4,9 @@ When the giver has sent all data of a slot, the receiver fsyncs it and records o
 keep that data. Without this record (a *grant*), the cleanup could delete the data before the
 receiver learns that it owns the slot. See the rule sealed-handover in docs/architecture.md.
 
-The cleanup handles a few keys per tick. If the node gave the partition away, it simply deletes
-them. Otherwise, for example after a failed move, it may hold the only copies, so it first delivers
-them to the owners by hinted handoff.
+The cleanup handles a few keys per tick. If the node gave the partition away and the receiver has
+confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed move, it
+may hold the only copies, so it first delivers them to the owners by hinted handoff.
 """
 
 # A grant holds, even across restarts, until the slot's generation changes. Until then the receiver
@@ -75,6 +75,9 @@ class Receiver:
         self._replica = replica
         self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
         self._sessions: dict[int, MoveSession] = {}
+        self._sealed: dict[
+            int, bytes
+        ] = {}  # partition -> token of the last move sealed in this run
         self._placement: Placement | None = None
         self._tokens = 0
         self._now_ms = 0
@@ -132,6 +135,8 @@ class Receiver:
         return [Reply(to, Offered(token))]
 
     def on_seal(self, to: Any, message: Seal) -> list[Effect | Grant]:
+        if self._is_complete(message):  # the giver asks whether it may delete its copy
+            return [Reply(to, Sealed())]
         session = self._sessions.get(message.partition)
         if session is None or session.token != message.token:
             return [Reply(to, UNKNOWN_MOVE)]
@@ -139,7 +144,13 @@ class Receiver:
         if refused is not None:
             return [Reply(to, refused)]
         self._granted[message.partition] = message.slot, message.generation
+        self._sealed[message.partition] = message.token
         return [Grant(to, message.partition, message.slot, message.generation)]
+
+    def _is_complete(self, seal: Seal) -> bool:
+        if self._placement is None or self._sealed.get(seal.partition) != seal.token:
+            return False
+        return self._placement.view.generation(seal.slot) >= seal.generation
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
         if not self.is_current(grant):
@@ -160,11 +171,11 @@ class Receiver:
         return [self._replica.record(changes)] if changes else []
 
     @property
-    def strays(self) -> int:
-        """The number of partitions that this node has data for, but neither owns nor gave away."""
+    def strays(self) -> set[int]:
+        """The partitions that this node has data for, and may still have to pass on."""
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
-        return sum(one not in owned and not self._was_given_away(one) for one in held)
+        return {one for one in held if one not in owned and not self._was_given_away(one)}
 
     def _refused(self, message: Offer | Seal) -> Refused | None:
         if message.partition in self._replica.owned:
@@ -176,6 +187,8 @@ class Receiver:
 
     def _may_remove(self, partition: int) -> bool:
         if partition in self._replica.owned or partition in self._granted:
+            return False
+        if partition in self._replica.unconfirmed:
             return False
         session = self._sessions.get(partition)
         if session is not None:

@@ -87,7 +87,9 @@ class Replica:
         self.maps = maps
         self.owned = owned
         self.doubted: frozenset[int] = frozenset()
-        # Maps each partition that was given away to its receiver (rule sealed-handover).
+        # The partitions that were given away: those whose receiver has yet to confirm the move,
+        # and the others with their receivers (rule sealed-handover).
+        self.unconfirmed: set[int] = set()
         self.handed_over: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)
         keep_ms = int(settings.times.remember_s * 1000)
