@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.membership.levels import Level, Levels, published_level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
@@ -82,12 +83,14 @@ class NodeFeatureNegotiation(FeatureNegotiation):
         super().__init__(server)
         self._node = server
         self._is_gated = server.storage.is_held_back
+        self._is_saving = False
         if self._is_gated:
             server.node.replica.delta_threshold = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
         """Enable the new features once all nodes run a release that supports them."""
         if not self._is_gated:
+            self._enable_compactions()
             return
         super().on_tick()
         if self.nodes_support(Level.EXACT):
@@ -100,3 +103,17 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             self._node.node.replica.delta_threshold = DELTA_THRESHOLD
             self._node.start_voting()
         self._is_gated = not is_saved
+
+    def _enable_compactions(self) -> None:
+        # The level is recorded only on first need, because it rules out a downgrade.
+        exact = self._node.node.exact
+        if exact is None or not exact.compactor.is_wanted or self._is_saving:
+            return
+        if self.nodes_support(Level.CUTOFFS):
+            self._is_saving = True
+            self._node.spawn(self._save_level(exact.compactor))
+
+    async def _save_level(self, compactor: Compactor) -> None:
+        save = self._node.storage.begin_level
+        compactor.is_enabled = await self._node.run_on_writer(save, Level.CUTOFFS)
+        self._is_saving = False

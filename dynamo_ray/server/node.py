@@ -24,7 +24,7 @@ from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View,
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import ExchangeViews, check_epoch
-from dynamo_ray.core.messages.exact import Entrust, FetchExact, Forget, Inherit, Operate, Vote
+from dynamo_ray.core.messages.exact import Inherit
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import (
     AllRefused,
@@ -54,7 +54,7 @@ from dynamo_ray.core.messages.upkeep import (
 )
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
-from dynamo_ray.core.node.node import Fsync, Node, Out, SendReply
+from dynamo_ray.core.node.node import EXACT_REQUESTS, Fsync, Node, Out, SendReply
 from dynamo_ray.core.repair.handover import Publish
 from dynamo_ray.core.repair.receive import Grant
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
@@ -88,7 +88,7 @@ STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
-_EXACT = (Operate.KIND, FetchExact.KIND, Vote.KIND, Inherit.KIND, Entrust.KIND, Forget.KIND)
+_EXACT = tuple(request.KIND for request in EXACT_REQUESTS)
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
 _NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
 _log = logging.getLogger("dynamo_ray.server")

@@ -16,7 +16,9 @@ from dynamo_ray.core.messages.exact import (
     FetchExact,
     Forget,
     Inherit,
+    ListBallots,
     Operate,
+    SetCutoff,
     Vote,
     level_of,
 )
@@ -40,6 +42,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
     FetchExact.KIND: Level.QUORUM_READS,
     **dict.fromkeys([ClientPoll.KIND, Poll.KIND], Level.MORE_EXACT),
+    **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys

@@ -322,7 +322,7 @@ class Store:
         return not self.identity.level and is_legacy(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """Record that the data directory may now hold data that releases before 0.3 cannot read.
+        """Record that the data directory may now hold data that earlier releases cannot read.
 
         `level` is the feature level that a release will need in order to open the directory.
         """

@@ -13,7 +13,9 @@ from hypothesis import strategies as st
 from dynamo_ray.core.messages.claims import Claimed, ClientClaim
 from dynamo_ray.core.messages.encoding import _CLASSES, BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import (
+    Ballots,
     ClientExact,
+    CutoffSet,
     Entrust,
     Entrusted,
     ExactDone,
@@ -24,7 +26,9 @@ from dynamo_ray.core.messages.exact import (
     Inherit,
     Inherited,
     Kind,
+    ListBallots,
     Operate,
+    SetCutoff,
     Vote,
     Voted,
 )
@@ -131,6 +135,10 @@ MESSAGES: list[Any] = [
     Entrusted(),
     Forget([b"k"], [1], [b"ballot"]),
     Forgotten(),
+    ListBallots(1, b"lines", b"cutoff", b"after"),
+    Ballots([b"k"], [b"ballot"], b"floor", True),
+    SetCutoff(1, b"lines", b"cutoff", b"floor", False),
+    CutoffSet(),
     ClientTraced(41, [[b"k"], 0, False]),
     Traced(51, [[b"s"], [b"seal"], False, []], "{}"),
     Range(b"user:", b"user:7", 1000, True),

@@ -102,7 +102,7 @@ class Node(Process):
         settings = self.placement.charter.settings
         self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
-        self.is_new = False
+        self.is_new, self.owner.compactor.is_enabled = False, True
         self.owner.on_incarnation(world.unique(8))
         self.later(rng.uniform(1, TICK_MS), self.tick)
 
@@ -376,7 +376,7 @@ class Client(Process):
             return
         self.left -= 1
         key = rng.choice(world.keys)
-        kind = rng.choices([Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD], [3, 4, 1.5, 3])[0]
+        kind = rng.choices([Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD], world.weights)[0]
         value = b"%d" % world.number() if kind is Kind.PUT else b"1" if kind is Kind.ADD else None
         condition = None
         if kind in (Kind.PUT, Kind.DELETE) and rng.random() < 0.7:
@@ -458,7 +458,7 @@ class Client(Process):
         self.missed = self.missed + 1 if isinstance(end, NoResult) else 0
         if self.missed == 3:
             self.left = 0
-        self.later(self.world.rng.choice([0, 1, 20, 100]), self.next)
+        self.later(self.world.rng.choice(self.world.pauses_ms), self.next)
 
 
 def format_operation(row: Any) -> str:
@@ -471,6 +471,9 @@ def format_operation(row: Any) -> str:
 
 class World:
     """One random run: virtual time, the network, nodes, clients and faults."""
+
+    weights = 3, 4, 1.5, 3  # of gets, puts, deletes and additions
+    pauses_ms = 0, 1, 20, 100  # between a client's operations
 
     def __init__(
         self, seed: int, n: int = 3, tells: bool = False, kinds: Any = None, faults: int = 12

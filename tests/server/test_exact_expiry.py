@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.exact import sweep
+from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.messages.exact import Forget, Vote
@@ -198,9 +199,7 @@ def test_moved_keys_leave_the_giver_and_expire_at_the_receiver(tmp_path: Path) -
     run(story())
 
 
-def test_values_go_while_an_owner_is_down_and_tombstones_when_it_is_back(
-    tmp_path: Path, sent
-) -> None:
+def test_values_and_tombstones_go_while_an_owner_is_down(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
@@ -210,9 +209,7 @@ def test_values_go_while_an_owner_is_down_and_tombstones_when_it_is_back(
             await exact.put_many(new_keys(500), ttl_s=0.5)
             await asyncio.sleep(1.2)
             assert [*map(values, cluster.nodes.values())] == [0, 0]
-            sent.clear()
-            await asyncio.sleep(4 * RETENTION_S)
-            assert not sent and [*map(registers, cluster.nodes.values())] == [1000, 1000]
+            await emptied(cluster, 4 * RETENTION_S)
             await cluster.start_node("n1", first_start=False)
             await emptied(cluster, 4 * RETENTION_S)
 
@@ -250,6 +247,7 @@ def test_removal_that_keeps_failing_is_tried_less_and_less(
             acceptor = cluster.nodes[cluster.owners_of(b"key")[2]].node.exact.acceptor
             with monkeypatch.context() as patch:
                 patch.setattr(acceptor, "votes_for", lambda partition: False)
+                patch.setattr(Compactor, "may_begin", lambda *_: False)
                 await asyncio.sleep(5 * RETENTION_S)
                 sent.clear()
                 await asyncio.sleep(5 * RETENTION_S)

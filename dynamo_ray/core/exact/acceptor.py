@@ -78,6 +78,8 @@ class Acceptor:
         """The lines of each partition in which this node owns a slot and has all its votes."""
         self.without_votes: set[int] = set()
         """The partitions in which this node owns a slot but lacks its earlier votes."""
+        self.cutoffs: dict[int, bytes] = {}
+        """The cutoff of each partition in `voting` that has one (compaction.py)."""
         self.spare: set[int] = set()
         """The partitions of other nodes whose registers this node keeps (spare_votes.py)."""
         self.founding: dict[int, tuple[int, int]] = {}
@@ -97,6 +99,7 @@ class Acceptor:
         self.voting.clear()
         self.without_votes.clear()
         self.spare.clear()
+        self.cutoffs.clear()
         for partition in self._slots:
             self._update_votes(partition)
         kept: list[Row] = []
@@ -181,6 +184,14 @@ class Acceptor:
         """
         self._promised[partition] = max(meta.reserved, self._promised.get(partition, NO_BALLOT))
 
+    def promise_for_all(self, partition: int, ballot: bytes) -> list[Row]:
+        """Refuse lower ballots for all keys of a partition. Return the rows to log."""
+        memory = self.memory(partition)
+        self._promised[partition] = max(ballot, self._promised[partition])
+        if ballot <= memory.reserved:
+            return []
+        return [self.store(partition, memory._replace(reserved=ballot))]
+
     def mark_incomplete(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Stop voting in these partitions, because this node may have lost some of its votes there.
 
@@ -206,8 +217,11 @@ class Acceptor:
         if owned is None:
             return
         memory = self.memory(partition)
+        self.cutoffs.pop(partition, None)
         if memory.holds(*owned, owned[0] % self._copies):
             self.voting[partition] = memory.lines
+            if memory.cutoff:
+                self.cutoffs[partition] = memory.cutoff
             self.without_votes.discard(partition)
         else:
             self.voting.pop(partition, None)
@@ -362,8 +376,10 @@ class Acceptor:
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
         if self.first_seen and self.is_estimated(place):
             age_ms = ~age_ms
-        shown = None if accepted == sender_accepted or content is not None else held
         floor = memory.floor.to_bytes() if accepted == NO_BALLOT else b""
+        if memory.cutoff and accepted == NO_BALLOT:  # the key's tombstone may have been removed
+            accepted, held = memory.cutoff, memory.floor.content.to_bytes()
+        shown = None if accepted == sender_accepted or content is not None else held
         return KeyVote(True, b"", promised, accepted, shown, age_ms, floor)
 
     def _promise(

@@ -12,6 +12,7 @@ See the rule one-vote-history in docs/architecture.md.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -43,8 +44,6 @@ VOTES_MISSING = Refused(
 
 
 class Heir:
-    __slots__ = ("after", "copied", "lines", "memory", "open_requests", "registers", "since_ms")
-
     def __init__(self, lines: bytes, now_ms: int) -> None:
         self.lines = lines
         self.since_ms = now_ms
@@ -54,15 +53,33 @@ class Heir:
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
         self.memory: PartitionMeta | None = None
+        self._with_cutoff: list[tuple[bytes, Inherited, bytes]] = []  # `after`, page and cutoff
 
-    def add_page(self, page: Inherited) -> None:
+    def add_page(self, after: bytes, page: Inherited) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
                 self.registers[key] = register
-        memory, before = decode_meta(page.memory), self.memory
-        floor = memory.floor if before is None else memory.floor.merged(before.floor)
-        self.memory = memory._replace(floor=floor)
+        memory = decode_meta(page.memory)
+        before = self.memory or PartitionMeta(self.lines)
+        # A node that has lost votes may lack a register for another reason than a compaction.
+        cutoff = memory.cutoff if memory.held else NO_BALLOT
+        if cutoff:
+            self._with_cutoff.append((after, page, cutoff))
+        floor = memory.floor.merged(before.floor)
+        self.memory = memory._replace(floor=floor, cutoff=max(cutoff, before.cutoff))
+
+    def drop_removed(self) -> None:
+        """Drop the outdated registers of keys whose tombstones a compaction has removed."""
+        keys = sorted(self.registers) if self._with_cutoff else []
+        while self._with_cutoff:
+            after, page, cutoff = self._with_cutoff.pop()
+            end = len(keys) if page.last else bisect_right(keys, page.keys[-1])
+            rows = zip(page.keys, page.registers, strict=True)
+            present = {key for key, register in rows if accepted_in(register)}
+            for key in set(keys[bisect_right(keys, after) : end]) - present:
+                if key in self.registers and accepted_in(self.registers[key]) < cutoff:
+                    del self.registers[key]
 
 
 class VoteRecovery:
@@ -138,7 +155,7 @@ class VoteRecovery:
         if reply.lines or self._acceptor.memory(partition).lines != heir.lines:
             del self._heirs[partition]
             return [self._acceptor.registers.put(with_lines)] if with_lines else []
-        heir.add_page(reply)
+        heir.add_page(request.after, reply)
         heir.since_ms = now_ms
         if not reply.last:
             heir.after[node] = reply.keys[-1]
@@ -228,7 +245,9 @@ class VoteRecovery:
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != META_KEY]
         memory = self._acceptor.memory(partition)
-        heir.add_page(Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True))
+        page = Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
+        heir.add_page(b"", page)
+        heir.drop_removed()
         assert heir.memory is not None
         floor, ballot = heir.memory.floor, make_ballot(heir.lines, 0, self._me)
         heir.memory = heir.memory._replace(
@@ -244,7 +263,9 @@ class VoteRecovery:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and heir.memory is not None
         line = line_of(heir.lines, owned[0] % self._ring.copies)
-        memory = PartitionMeta(heir.lines, encode_held(*owned, line), heir.memory.floor)
+        held, floor, cutoff = encode_held(*owned, line), heir.memory.floor, heir.memory.cutoff
+        memory = PartitionMeta(heir.lines, held, floor, cutoff=cutoff)
+        heir.drop_removed()
         stored = acceptor.registers.maps[partition]
         rows: list[tuple[int, bytes, bytes | None]] = [
             (partition, key, None)

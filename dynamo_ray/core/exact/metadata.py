@@ -4,6 +4,7 @@
     held      the slot, generation and line for which this node has all votes, or b"" if none
     floor     the greatest promised ballot, operation id and version of all removed keys
     reserved  an upper limit for the ballots that the node promised without logging them
+    cutoff    the ballot under which keys without a register count as deleted (compaction.py)
 
 The node may vote only while `held` matches the current state of the slot that it owns.
 """
@@ -64,10 +65,11 @@ class PartitionMeta(NamedTuple):
     held: bytes = b""
     floor: Floor = Floor()
     reserved: bytes = NO_BALLOT
+    cutoff: bytes = NO_BALLOT
 
     def to_bytes(self) -> bytes:
         parts = self.lines, self.held, self.floor.to_bytes(), self.reserved
-        return b"".join((SIZES.pack(*map(len, parts)), *parts))
+        return b"".join((SIZES.pack(*map(len, parts)), *parts, self.cutoff))
 
     def holds(self, slot: int, generation: int, copy: int) -> bool:
         return self.held == encode_held(slot, generation, line_of(self.lines, copy))
@@ -110,4 +112,4 @@ def decode_meta(data: bytes) -> PartitionMeta:
     """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
     ends = list(accumulate(SIZES.unpack_from(data), initial=SIZES.size))
     lines, held, floor, reserved = (data[start:end] for start, end in pairwise(ends))
-    return PartitionMeta(lines, held, decode_floor(floor), reserved)
+    return PartitionMeta(lines, held, decode_floor(floor), reserved, data[ends[-1] :])

@@ -1,7 +1,8 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
 `Proposer` runs clients' operations, `Acceptor` votes, and `VoteRecovery` recovers lost votes.
-`ExactSweeper` finds expired values and old tombstones, and `Remover` removes them.
+`ExactSweeper` finds expired values and old tombstones, and `Remover` removes them. `Compactor`
+removes tombstones while an owner is down.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.heirs import VoteRecovery
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
@@ -26,7 +28,9 @@ from dynamo_ray.core.messages.exact import (
     Forget,
     Forgotten,
     Inherit,
+    ListBallots,
     Operate,
+    SetCutoff,
     Vote,
 )
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
@@ -53,7 +57,10 @@ class ExactOwner:
         self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
         self._spare = SpareVotes(self.acceptor)
         self._remover = Remover(me, self.acceptor, self._proposer, ring, page_bytes)
-        self._sweep = ExactSweeper(me, self.acceptor, self._remover, ring)
+        self.compactor = Compactor(
+            me, self.acceptor, self._proposer, self._remover, ring, page_bytes
+        )
+        self._sweep = ExactSweeper(me, self.acceptor, self._remover, self.compactor, ring)
         self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
@@ -80,6 +87,7 @@ class ExactOwner:
             self._ring = placement.ring
             self._sweep.on_ring(placement.ring)
             self._remover.on_ring(placement.ring)
+            self.compactor.on_ring(placement.ring)
             self._heirs.on_ring(placement.ring)
             out += self._proposer.on_ring(placement.ring, placement.owned(self._me))
         return self._route_local(out)
@@ -133,7 +141,7 @@ class ExactOwner:
         return self._route_local(effects)
 
     def has_sent(self, request: Any) -> bool:
-        return isinstance(request, Inherit | Forget | Vote)
+        return isinstance(request, Inherit | Forget | Vote | ListBallots | SetCutoff)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         return self._route_local(self._on_reply(node, request, reply, now_ms))
@@ -180,6 +188,8 @@ class ExactOwner:
             return [*self.acceptor.on_vote(to, message, now_ms)]
         if isinstance(message, Inherit):
             return [*self._heirs.on_inherit(to, message)]
+        if isinstance(message, ListBallots | SetCutoff):
+            return self.compactor.on_request(to, message)
         return self._forget(to, message)
 
     def _forget(self, to: Any, message: Forget) -> list[Out]:
@@ -195,7 +205,10 @@ class ExactOwner:
         if self._proposer.has_sent(request):
             return [*self._proposer.on_peer(node, request, reply, now_ms)]
         self._proposer.now_ms = max(self._proposer.now_ms, now_ms)  # the time of its own votes
-        return self._remover.on_peer(node, request, reply)
+        if isinstance(request, ListBallots | SetCutoff):
+            return self.compactor.on_peer(node, request, reply)
+        out = self._remover.on_peer(node, request, reply)
+        return out + self.compactor.on_repaired(self._remover.take_repaired())
 
     def _route_local(self, effects: Iterable[Any]) -> list[Out]:
         """Process the node's messages to itself, and return the remaining effects."""

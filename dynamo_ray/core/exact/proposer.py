@@ -452,7 +452,7 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     age_ms = max([vote.age_ms for vote in shown])
     if age_ms < 0:  # all are estimates, and this is the lowest, so one wrong clock does no harm
         age_ms = ~age_ms
-    if latest != NO_BALLOT:
+    if latest != NO_BALLOT and not shown[0].floor:  # with a floor, the ballot is a cutoff
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
     floor = EMPTY_FLOOR
     for vote in votes:

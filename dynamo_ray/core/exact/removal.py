@@ -6,6 +6,8 @@
     old tombstone ──► read ┴ the owners differ
                          └── all have accepted it under the same ballot ──► Forget
 
+A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
+
 If another owner has a later value, the round writes that back, so that this node's register is
 up to date and does not come up again. Nothing is retried here: every key goes back to the sweeper.
 Clients' operations do not wait for these rounds, and win because their ballots are later.
@@ -33,6 +35,8 @@ class Garbage(IntEnum):
     TOMBSTONE = 2
     PROMISE = 3
     """A register that holds only a promise, because no accept followed the prepare."""
+    DISPUTED = 4
+    """A register on which the owners in a compaction differ."""
 
     def owners_needed(self, copies: int) -> int:
         if self is Garbage.PROMISE:
@@ -89,6 +93,8 @@ class Remover:
         self._running: set[KeyRef] = set()
         self.in_flight: Counter[Garbage] = Counter()
         self._outcomes: dict[tuple[int, Garbage], bool] = {}
+        self._cutoffs: dict[int, bytes] = {}  # of each partition's last compaction with repairs
+        self._repaired: list[tuple[int, bytes, bool]] = []
         self.old_before_ms = 0
         """A tombstone may be removed if the key's last write was before this wall time."""
 
@@ -96,6 +102,22 @@ class Remover:
         """Return, for each partition and kind whose rounds have ended, whether all have failed."""
         outcomes, self._outcomes = self._outcomes, {}
         return outcomes
+
+    def take_repaired(self) -> list[tuple[int, bytes, bool]]:
+        """Return the partition and key of each repair that has ended, and whether it succeeded."""
+        repaired, self._repaired = self._repaired, []
+        return repaired
+
+    def repair(
+        self, partition: int, lines: bytes, cutoff: bytes, nodes: list[bytes], keys: list[bytes]
+    ) -> list[Any]:
+        """Begin to give all `nodes` the same ballot for each key, or ballots from `cutoff` on."""
+        self._cutoffs[partition] = cutoff
+        items: list[Item] = []
+        for key in keys:
+            _, accepted, content = self._acceptor.register(partition, key)
+            items.append(((partition, key), lines, NO_BALLOT, accepted, content))
+        return self._send(Garbage.DISPUTED, PaxosPhase.READING, nodes, items)
 
     def on_ring(self, ring: Ring) -> None:
         """Abandon all rounds, because their keys may no longer have the same owners."""
@@ -145,7 +167,7 @@ class Remover:
         out = [] if batch.is_decided else self._decide(batch)
         if batch.step is PaxosPhase.ACCEPTING and not batch.waits_for:
             items = [batch.items[row] for row in batch.granted(self._me, self._owners_to_forget)]
-            old = [(place, ballot) for place, _, ballot, _, held in items if self._is_old(held)]
+            old = [(place, ballot) for place, _, ballot, _, held in items if self.is_old(held)]
             out += self._forget(batch, old)
         return out
 
@@ -163,7 +185,7 @@ class Remover:
         ballot = proposer.next_ballot(lines) if kind is Garbage.EXPIRED else NO_BALLOT
         for place in places:
             _, accepted, content = acceptor.register(*place)
-            if kind is Garbage.TOMBSTONE and self._is_old(content):
+            if kind is Garbage.TOMBSTONE and self.is_old(content):
                 proposer.take_prepared(place, accepted, lines)
                 reads.append((place, lines, NO_BALLOT, accepted, content))
                 continue
@@ -177,7 +199,7 @@ class Remover:
         phases = PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
         return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
 
-    def _is_old(self, content: bytes) -> bool:
+    def is_old(self, content: bytes) -> bool:
         """Return whether a content is a tombstone whose writes can no longer be retried."""
         is_tombstone = bool(content) and not has_value(content)
         return is_tombstone and last_write_ms(content) < self.old_before_ms
@@ -208,7 +230,9 @@ class Remover:
 
     def _decide(self, batch: Batch) -> list[Any]:
         """Take the next step, unless an outstanding reply may still let more keys succeed."""
-        granted = batch.granted(self._me, batch.kind.owners_needed(self._ring.copies))
+        is_repair = batch.kind is Garbage.DISPUTED
+        needed = len(batch.nodes) if is_repair else batch.kind.owners_needed(self._ring.copies)
+        granted = batch.granted(self._me, needed)
         if batch.waits_for and len(granted) < len(batch.items):
             return []
         batch.is_decided = True
@@ -216,7 +240,7 @@ class Remover:
             refused = sorted(set(range(len(batch.items))).difference(granted))
             self._end(batch, [batch.items[row] for row in refused], has_failed=True)
         if batch.step is PaxosPhase.READING:
-            return self._on_read(batch, granted)
+            return (self._on_repair_read if is_repair else self._on_read)(batch, granted)
         if batch.step is PaxosPhase.PREPARING:
             return self._on_prepared(batch, granted)
         self._end(batch, [batch.items[row] for row in granted], has_failed=False)
@@ -232,6 +256,17 @@ class Remover:
         self._end(batch, agreed, has_failed=False)
         out = self._forget(batch, [(item[0], item[3]) for item in agreed])
         return out + self._prepare(batch, disputed)
+
+    def _on_repair_read(self, batch: Batch, rows: list[int]) -> list[Any]:
+        # The lists of a busy key differ because of writes in flight, which need no repair.
+        settled, disputed = list[Item](), list[Item]()
+        ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
+        for row in rows:
+            item, least = batch.items[row], min(ballots[row])
+            is_settled = least == max(ballots[row]) or least >= self._cutoffs[item[0][0]]
+            (settled if is_settled else disputed).append(item)
+        self._end(batch, settled, has_failed=False)
+        return self._prepare(batch, disputed)
 
     def _prepare(self, batch: Batch, items: list[Item]) -> list[Any]:
         items = [
@@ -261,6 +296,9 @@ class Remover:
 
     def _end(self, batch: Batch, items: Iterable[Item], has_failed: bool) -> None:
         places = [item[0] for item in items]
+        if batch.kind is Garbage.DISPUTED:
+            self._repaired += [(*place, not has_failed) for place in places]
+            return
         self._running.difference_update(places)
         self.in_flight[batch.kind] -= len(places)
         self._acceptor.registers.changed.update(dict.fromkeys(places))

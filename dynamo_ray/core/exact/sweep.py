@@ -9,6 +9,8 @@ no longer be retried. A value without a lifetime is in no index, and costs nothi
 The partition's first reachable owner does this work. The other owners wait longer before they do
 the same, in case the first one lacks the key or has failed.
 
+If an owner keeps tombstones from being removed for a while, a compaction removes them without it.
+
 The work is done in short steps. Their size grows with the number of clients' operations, so that
 removal keeps up with writes however busy the node is.
 """
@@ -29,6 +31,7 @@ from dynamo_ray.core.exact.content import (
     lifetime_end_ms,
     lifetime_of,
 )
+from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.due_index import DueIndex
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import KeyRef
@@ -42,12 +45,18 @@ REMOVALS_PER_OPERATION = 2
 MAX_IN_FLIGHT = 4096  # keys of each kind
 PAUSE_MS, EARLY_MS = 10, 2  # between steps; how early a timer may fire
 FIRST_BACKOFF_SHARE = 64  # the pause after a failure doubles from this share of ID_RETENTION_MS
+COMPACTION_PAUSE_SHARE = 4  # a partition's compactions are this share of ID_RETENTION_MS apart
+MAX_PAUSES = 32  # how much longer that pause gets while compactions fail to clear a cutoff
+COMPACTION_KEYS_SHARE = 4  # a compaction lists all keys, so it waits for this share of tombstones
 NEVER = None, 0, 0
 QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
 class ExactSweeper:
-    def __init__(self, me: bytes, acceptor: Acceptor, remover: Remover, ring: Ring) -> None:
+    def __init__(
+        self, me: bytes, acceptor: Acceptor, remover: Remover, compactor: Compactor, ring: Ring
+    ) -> None:
+        self._compactor = compactor
         self._me = me
         self._acceptor = acceptor
         self._remover = remover
@@ -57,6 +66,8 @@ class ExactSweeper:
         self._index = DueIndex()
         self._queues: dict[QueueId, dict[bytes, None]] = {}
         self._backoffs: dict[QueueId, tuple[int, int]] = {}  # the end and length of the last pause
+        self._compactions: dict[int, tuple[int, int]] = {}
+        """For each partition that needs a compaction, the end and length of the pause before it."""
         self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
         """The partitions whose registers must still be indexed."""
         self._walking: tuple[int, list[bytes]] = 0, []
@@ -85,7 +96,7 @@ class ExactSweeper:
             self._ranks = {}
             # Where this node has become the first owner, its keys must not wait for another one.
             self._unseen.update(p for p, rank in before.items() if rank and self._rank(p) == 0)
-        return self._step(now_ms)
+        return self._step(now_ms) + self._compact(now_ms)
 
     def on_wake(self, now_ms: int) -> list[Any]:
         is_due = self._wake_ms is not None and now_ms + EARLY_MS >= self._wake_ms
@@ -119,6 +130,39 @@ class ExactSweeper:
         self._wake_ms = now_ms + PAUSE_MS if has_more else None
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
+    def _compact(self, now_ms: int) -> list[Any]:
+        """Begin the compactions of partitions that have needed one for a while."""
+        least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
+        recovered, first = self._recovered(), (now_ms + least_ms, least_ms)
+        self._compactions = {one: before.get(one, first) for one in recovered | self._blocked()}
+        out: list[Any] = []
+        due = sorted((pause, one) for one, pause in self._compactions.items() if pause[0] <= now_ms)
+        for (_, pause_ms), partition in due:
+            has_backlog = self._has_backlog(partition)
+            if (has_backlog or partition in recovered) and self._compactor.may_begin(partition):
+                # A cutoff stays for as long as a reachable owner cannot vote, which may be days.
+                pause_ms = least_ms if has_backlog else min(2 * pause_ms, MAX_PAUSES * least_ms)
+                self._compactions[partition] = now_ms + pause_ms, pause_ms
+                out += self._compactor.begin(partition, self._unreachable)
+        return out
+
+    def _recovered(self) -> set[int]:
+        """Return the partitions that have a cutoff, although all their owners are reachable."""
+        away, owners = self._unreachable, self._ring.owners
+        return {one for one in self._acceptor.cutoffs if away.isdisjoint(owners(one))}
+
+    def _blocked(self) -> set[int]:
+        """Return the partitions whose tombstones cannot be removed, or could not the last time."""
+        ids = [*self._backoffs, *(id_ for id_ in self._queues if not self._may_try(id_))]
+        return {partition for partition, kind in ids if kind is Garbage.TOMBSTONE}
+
+    def _has_backlog(self, partition: int) -> bool:
+        id_ = partition, Garbage.TOMBSTONE
+        if id_ not in self._queues or self._may_try(id_):
+            return False
+        stored = self._acceptor.registers.maps[partition]
+        return len(self._queues[id_]) * COMPACTION_KEYS_SHARE >= len(stored)
+
     def _walk(self) -> list[KeyRef]:
         """Return some more keys of the partitions that are not indexed yet."""
         places: list[KeyRef] = []
@@ -135,12 +179,20 @@ class ExactSweeper:
         index, now_ms = self._index, self._now_ms
         for partition, key in places:
             kind, wait_ms, later_ms = self._examine(partition, key)
+            if self._queues:
+                self._unqueue(partition, key)
             if kind is None:
                 index.discard(partition, key)
             else:
                 # An owner's turn counts from now at the earliest. Otherwise all owners would begin
                 # at once after a restart, or if their system clocks are skewed.
                 index.add(partition, key, now_ms + max(0, wait_ms) + later_ms, now_ms)
+
+    def _unqueue(self, partition: int, key: bytes) -> None:
+        # This queue stands still while an owner is down, and would keep removed keys for ever.
+        keys = self._queues.get((partition, Garbage.TOMBSTONE))
+        if keys is not None and keys.pop(key, False) is None and not keys:
+            del self._queues[partition, Garbage.TOMBSTONE]
 
     def _enqueue(self, places: Iterable[KeyRef]) -> None:
         now_ms = self._now_ms

@@ -99,8 +99,7 @@ def on_entrust(
         if received.holds(slot, generation - 1, copy):  # else the giver itself lacked votes
             held = encode_held(slot, generation, line_of(received.lines, copy), SEALED)
         acceptor.promise_reserved(partition, received)
-        memory = memory.with_lines(received.lines)
-        memory = memory._replace(held=held, floor=received.floor, reserved=received.reserved)
+        memory = received._replace(lines=memory.with_lines(received.lines).lines, held=held)
         rows.append(acceptor.store(partition, memory))
     changed = [acceptor.registers.put(rows)] if rows else []
     return [*changed, *acceptor.registers.reply_after_all(to, Entrusted())]

@@ -42,6 +42,8 @@ class Level(IntEnum):
     """Nodes run the operations on exact keys that Redis commands need (since release 0.7)."""
     MORE_EXACT = 8
     """More operations on exact keys, such as renewals and waits (since release 0.7)."""
+    CUTOFFS = 9
+    """Tombstones of exact keys are removed while an owner is down (since release 0.7)."""
 
 
 LATEST = max(Level)

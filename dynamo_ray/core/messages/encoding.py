@@ -15,7 +15,9 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.claims import Claimed, ClientClaim
 from dynamo_ray.core.messages.exact import (
     LATER_KINDS,
+    Ballots,
     ClientExact,
+    CutoffSet,
     Entrust,
     Entrusted,
     ExactDone,
@@ -26,7 +28,9 @@ from dynamo_ray.core.messages.exact import (
     Inherit,
     Inherited,
     Kind,
+    ListBallots,
     Operate,
+    SetCutoff,
     Vote,
     Voted,
     level_of,
@@ -119,6 +123,10 @@ _CLASSES: tuple[Any, ...] = (
     Entrusted,
     Forget,
     Forgotten,
+    ListBallots,
+    Ballots,
+    SetCutoff,
+    CutoffSet,
     ClientExact,
     ExactDone,
     ClientClaim,
@@ -225,7 +233,7 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _done_getter(cls) for cls in (PutDone, GetDone)}
-_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate)}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Mint, Operate, Ranged)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}
 _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}

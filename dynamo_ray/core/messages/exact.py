@@ -192,7 +192,7 @@ class KeyVote(NamedTuple):
     # The time since the owner first saw the write that set the value's lifetime. If the owner has
     # estimated it from system clocks, it is inverted (~), and so negative.
     age_ms: int = 0
-    floor: bytes = b""  # the partition's floor, if the owner has accepted nothing for this key
+    floor: bytes = b""  # the partition's floor, if the owner has no register for this key
 
 
 @value
@@ -255,3 +255,45 @@ class Forget:
 @value
 class Forgotten:
     KIND: ClassVar[int] = 71
+
+
+@value
+class ListBallots:
+    """A request that an owner promise `cutoff` for all keys of a partition, and list its ballots.
+
+    The page starts after the key `after`. See core/exact/compaction.py.
+    """
+
+    KIND: ClassVar[int] = 90
+    partition: int
+    lines: bytes
+    cutoff: bytes
+    after: bytes
+
+
+@value
+class Ballots:
+    """A page of an owner's exact keys with their accepted ballots, sorted by key."""
+
+    KIND: ClassVar[int] = 91
+    keys: Sequence[bytes]
+    ballots: Sequence[bytes]
+    floor: bytes
+    last: bool
+
+
+@value
+class SetCutoff:
+    """A request that an owner store a compaction's cutoff, and raise its floor to `floor`."""
+
+    KIND: ClassVar[int] = 92
+    partition: int
+    lines: bytes
+    cutoff: bytes
+    floor: bytes
+    has_all_owners: bool  # if so, no owner has outdated values, and cutoffs up to this one end
+
+
+@value
+class CutoffSet:
+    KIND: ClassVar[int] = 93

@@ -7,7 +7,7 @@ keys and their version metadata but no values. That is enough to tell which keys
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.repeats import visible_state
@@ -42,7 +42,8 @@ class Ranged:
     """A node's page of keys in ascending order, each with its metadata but without values.
 
     `last` is True if the node has no further matching keys. `doubted` lists the partitions in which
-    the node may have lost data.
+    the node may have lost data. `cutoffs` has a (partition, ballot) for each partition in which an
+    exact key that is missing from the page counts as deleted under that ballot.
     """
 
     KIND: ClassVar[int] = 73
@@ -50,6 +51,7 @@ class Ranged:
     states: Sequence[bytes]
     last: bool
     doubted: Sequence[int] = ()
+    cutoffs: Sequence[Sequence[Any]] = ()  # sent only if there are any
 
 
 @value

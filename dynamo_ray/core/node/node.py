@@ -26,7 +26,16 @@ from dynamo_ray.core.messages.epochs import (
     check_epoch,
     epoch_for,
 )
-from dynamo_ray.core.messages.exact import Entrust, FetchExact, Forget, Inherit, Operate, Vote
+from dynamo_ray.core.messages.exact import (
+    Entrust,
+    FetchExact,
+    Forget,
+    Inherit,
+    ListBallots,
+    Operate,
+    SetCutoff,
+    Vote,
+)
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
@@ -74,6 +83,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.core.values import value
 
+EXACT_REQUESTS = Vote, Operate, FetchExact, Inherit, Forget, Entrust, ListBallots, SetCutoff
 EXACT_NOT_READY = Refused(
     Code.NOT_READY, "the node does not serve exact keys yet; try another node"
 )
@@ -226,7 +236,7 @@ class Node:
             return [SendReply(to, refused)]
         if isinstance(message, Mint):
             return self._perform(self.admission.on_mint(to, message, wall_ms))
-        if isinstance(message, Vote | Operate | FetchExact | Inherit | Forget | Entrust):
+        if isinstance(message, EXACT_REQUESTS):
             return self._perform(self._on_exact(to, message, expires_ms, now_ms))
         if isinstance(message, Range):
             return self._perform(self._ranges.on_request(to, message, now_ms))

@@ -94,7 +94,8 @@ class RangeQueries:
             return [Reply(to, Ranged([], [], True, doubted))]
         rows = zip(keys, states, strict=True)
         marks = [live_summary_of(exact, key, one, now_ms).to_bytes() for key, one in rows]
-        return exact.registers.reply_after_all(to, Ranged(keys, marks, is_last, doubted))
+        cutoffs = sorted(exact.acceptor.cutoffs.items())
+        return exact.registers.reply_after_all(to, Ranged(keys, marks, is_last, doubted, cutoffs))
 
 
 def _count_fitting(states: Sequence[bytes]) -> int:

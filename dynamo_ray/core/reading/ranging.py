@@ -106,6 +106,9 @@ class PrefixListing:
                 other = held.setdefault(key, state)
                 if other != state:
                     held[key] = join(other, state)
+        for node, page in self._pages.items():
+            if page.cutoffs:
+                self._drop_removed(held, node, page)
         is_visible = _exists if request.exact else partial(has_value, now_ms=self._now_ms)
         keys = sorted(key for key, state in held.items() if is_visible(state))
         is_last = end is None and len(keys) <= request.most
@@ -114,6 +117,16 @@ class PrefixListing:
             end = keys[-1]
         received, incomplete = self._coverage(self._pages)
         return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
+
+    def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
+        """Drop the outdated exact keys whose tombstones `node` has removed in a compaction."""
+        cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
+        rows = zip(page.keys, page.states, strict=True)
+        present = {key for key, mark in rows if summary_from(mark).ballot}
+        for key in held.keys() - present:
+            cutoff = cutoffs.get(partition_of(key, self._ring.partitions), b"")
+            if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, key):
+                del held[key]
 
     def _has_votes(self, node: bytes, page: Ranged, key: bytes) -> bool:
         partition = partition_of(key, self._ring.partitions)

@@ -1,0 +1,136 @@
+"""An owner's part in compactions (compaction.py): when to begin one, and its answers to others.
+
+A cutoff is stored in a form that earlier releases ignore. So a node takes part only once all nodes
+support it, and its data directory is marked with the feature level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from dynamo_ray.core.exact.acceptor import Acceptor, Row
+from dynamo_ray.core.exact.ballots import accepted_in, has_lines
+from dynamo_ray.core.exact.compaction import Compaction, Step
+from dynamo_ray.core.exact.metadata import META_KEY, decode_floor
+from dynamo_ray.core.exact.proposer import Proposer
+from dynamo_ray.core.exact.removal import Remover
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.exact import Ballots, CutoffSet, ListBallots, SetCutoff
+from dynamo_ray.core.messages.messages import Code, Refused, Reply
+
+MAX_COMPACTIONS = 8  # at once, of different partitions
+CANNOT_COMPACT = Refused(
+    Code.NOT_READY, "this node cannot take part in the partition's compaction now; try again later"
+)
+
+
+class Compactor:
+    def __init__(
+        self,
+        me: bytes,
+        acceptor: Acceptor,
+        proposer: Proposer,
+        remover: Remover,
+        ring: Ring,
+        page_bytes: int,
+    ) -> None:
+        self.is_enabled = False
+        """Whether all nodes support cutoffs, and this node's directory has that feature level."""
+        self._is_asked = False
+        self._me = me
+        self._acceptor = acceptor
+        self._proposer = proposer
+        self._remover = remover
+        self._ring = ring
+        self._page_bytes = page_bytes
+        self._running: dict[int, Compaction] = {}
+
+    @property
+    def is_wanted(self) -> bool:
+        """True if the server should enable compactions as soon as it can."""
+        return not self.is_enabled and (self._is_asked or bool(self._acceptor.cutoffs))
+
+    def on_ring(self, ring: Ring) -> None:
+        self._ring = ring
+        self._running.clear()
+
+    def may_begin(self, partition: int) -> bool:
+        self._is_asked = True
+        is_free = partition not in self._running and len(self._running) < MAX_COMPACTIONS
+        return self.is_enabled and is_free and self._acceptor.votes_for(partition)
+
+    def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Any]:
+        acceptor, ring = self._acceptor, self._ring
+        nodes = [one for one in ring.owners(partition) if one == self._me or one not in unreachable]
+        if len(nodes) <= ring.copies // 2:
+            return []
+        stored = acceptor.registers.maps[partition]
+        ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
+        self._proposer.on_promised(max([acceptor.memory(partition).cutoff, *ballots]))
+        cutoff = self._proposer.next_ballot(acceptor.memory(partition).lines)
+        self._running[partition] = compaction = Compaction(
+            self._me,
+            acceptor,
+            self._remover,
+            partition,
+            cutoff,
+            nodes,
+            ring.copies,
+            self._page_bytes,
+        )
+        return compaction.begin()
+
+    def on_peer(self, node: bytes, request: ListBallots | SetCutoff, reply: Any) -> list[Any]:
+        compaction = self._running.get(request.partition)
+        out = [] if compaction is None else compaction.on_peer(node, request, reply)
+        self._drop_if_ended(request.partition)
+        return out
+
+    def on_repaired(self, results: Iterable[tuple[int, bytes, bool]]) -> list[Any]:
+        out = []
+        for partition, key, is_done in results:
+            out += self._running[partition].on_repaired(key, is_done)
+            self._drop_if_ended(partition)
+        return out
+
+    def _drop_if_ended(self, partition: int) -> None:
+        if partition in self._running and self._running[partition].step is Step.ENDED:
+            del self._running[partition]
+
+    def on_request(self, to: Any, request: ListBallots | SetCutoff) -> list[Any]:
+        acceptor, partition = self._acceptor, request.partition
+        self._is_asked = True
+        has_votes = acceptor.votes_for(partition) and acceptor.voting[partition] == request.lines
+        if not (self.is_enabled and has_votes and has_lines(request.cutoff, request.lines)):
+            return [Reply(to, CANNOT_COMPACT)]
+        reply: Any
+        if isinstance(request, ListBallots):
+            rows, reply = acceptor.promise_for_all(partition, request.cutoff), self._page(request)
+        else:
+            rows, reply = self._set_cutoff(request), CutoffSet()
+        changed = [acceptor.registers.put(rows)] if rows else []
+        return [*changed, *acceptor.registers.reply_after_all(to, reply)]
+
+    def _page(self, request: ListBallots) -> Ballots:
+        stored = self._acceptor.registers.maps[request.partition]
+        floor = self._acceptor.memory(request.partition).floor.to_bytes()
+        keys, ballots, size = list[bytes](), list[bytes](), 0
+        for key in sorted(key for key in stored if key > request.after):
+            if size > self._page_bytes:
+                return Ballots(keys, ballots, floor, False)
+            if ballot := accepted_in(stored[key]):
+                keys.append(key)
+                ballots.append(ballot)
+                size += len(key) + len(ballot)
+        return Ballots(keys, ballots, floor, True)
+
+    def _set_cutoff(self, request: SetCutoff) -> list[Row]:
+        memory = self._acceptor.memory(request.partition)
+        # The floor must cover keys that other owners have removed and this one never had.
+        floor = memory.floor.merged(decode_floor(request.floor))
+        cutoff = max(memory.cutoff, request.cutoff)
+        if request.has_all_owners:
+            cutoff = memory.cutoff if memory.cutoff > request.cutoff else b""
+        changed = memory._replace(floor=floor, cutoff=cutoff)
+        return [] if changed == memory else [self._acceptor.store(request.partition, changed)]

@@ -1,0 +1,32 @@
+"""Tests that a cutoff (feature level 9) in stored data keeps a deleted exact key from returning.
+
+In `cutoff/`, the key `deleted` was deleted while n3 was down, and n1 and n2 have removed its
+tombstone. n3 still holds its value.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from tests.server.loopback import Loopback
+from tests.server.loopback import run_for_real as run
+from tests.stored.test_exact import get_exact_when_available
+
+
+def test_key_stays_deleted_although_only_its_old_value_is_stored(tmp_path: Path) -> None:
+    shutil.copytree(Path(__file__).parent / "cutoff" / "data", tmp_path / "data")
+    stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
+    cluster = Loopback(stored.folder, nodes=3)
+    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+
+    async def scenario() -> None:
+        async with cluster:
+            await cluster.kill_node("n1")
+            assert b"deleted" in cluster.nodes["n3"].node.exact.registers.maps[0]
+            assert b"deleted" not in cluster.nodes["n2"].node.exact.registers.maps[0]
+            found = await get_exact_when_available(await cluster.connect(), ["kept", "deleted"])
+            assert [one.value for one in found.values()] == [b"value", None]
+
+    run(scenario())
