@@ -108,7 +108,8 @@ class RecordingQueue(ChangeQueue):
 
 
 def _is_reservation(write: Write) -> bool:
-    return len(write.value or b"") == BODY_AT
+    """Return whether the put carries no change: it is a reservation, or a fold notice after one."""
+    return write.value is not None and write.value[BODY_AT:] in (b"", b"\xdc\x00\x00")
 
 
 class SharedWorkload:
