@@ -11,14 +11,32 @@ import typer
 
 from . import render
 from .cluster import NAME, check_identity, connect_ray
-from .confirm import confirmed
+from .confirm import UNCHANGED, confirmed
 from .exits import CommandError, Exit
-from .options import EMPTY, JSON, Change, Target, flag
+from .options import EMPTY, JSON, Change, Target, flag, key_bytes, option
 from .reach import connected, name_of
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
-    from dynamo_ray.admin.restore import ClusterInternals, ExactRestoreResult, RestoreResult
+    from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+
+OVERWRITING = (
+    "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
+    " that were created later stay"
+)
+WAY_BACK = "--overwrite, and --prefix to select keys"
+# The wording for each field of RestoreCounts: after a restore, and in a dry run.
+OUTCOMES = {
+    "restored": ("restored", "to restore"),
+    "overwritten": ("overwritten", "to overwrite"),
+    "present": ("there already",) * 2,
+    "stay_deleted": ("deleted since and still deleted", "deleted since and to stay deleted"),
+    "keep_newer": ("left with a newer value", "to keep a newer value"),
+    "merged": ("merged with a concurrent value", "to merge with a concurrent value"),
+    "deleted": ("deleted", "to delete"),
+    "without_value": ("deleted or expired in the backup",) * 2,
+    "only_in_cluster": ("not in the backup and kept",) * 2,
+}
 
 FolderUri = Annotated[
     str,
@@ -122,30 +140,50 @@ def verify(backup: BackupUri, as_json: bool = JSON) -> None:
 
 
 async def restore(
-    backup: BackupUri, target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
+    backup: BackupUri,
+    target: Target,
+    change: Change,
+    name: str | None = NAME,
+    overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
+    prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),
+    as_json: bool = JSON,
 ) -> None:
-    """Merge a backup into a running cluster, which may have a different number of nodes.
+    """Restore a backup into a running cluster, which may have a different number of nodes.
 
-    Newer values in the cluster are kept, and deleted keys stay deleted. The whole backup is
-    verified before anything is written. Requires access to the Ray cluster.
+    By default the backup is merged: newer values are kept, deleted keys stay deleted, and the
+    report counts both. To undo a mistake, add --overwrite. Keys that were created after the backup
+    stay in either case. The whole backup is verified before anything is written. Requires access
+    to the Ray cluster.
 
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.
     """
     from dynamo_ray.admin.backup import opened
-    from dynamo_ray.admin.restore import restore as merge_in
+    from dynamo_ray.admin.restore import restore as run_restore
 
     folder, found = await asyncio.to_thread(opened, backup)
     name = name or name_of(target)
-    plan = f"restore {found.name} ({_sizes(found)}) into cluster {name}, by merging"
+    keys = f"the keys that begin with {prefix!r} from " if prefix else ""
+    how = OVERWRITING if overwrite else "by merging"
+    plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
     if change.dry_run:
         render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):
         return
     internals = await asyncio.to_thread(internals_of, name)
+    start = key_bytes(prefix or "")
     with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
-        done = await merge_in(internals, folder, found, bar.draw, change.dry_run)
-    _report(name, found, done, as_json)
+        done = await run_restore(
+            internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start
+        )
+    if as_json:
+        fields = {"schema": "dynamo_ray.backup.restore/1", "backup": found.name, "cluster": name}
+        asked = {"dry_run": change.dry_run, "overwrite": overwrite, "prefix": prefix or ""}
+        render.show_json({**fields, **asked, **done.to_dict(), "advice": done.advice(WAY_BACK)})
+    _report(name, found, done, overwrite)
+    if prefix and not done.selected:
+        text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
+        raise CommandError(Exit.NOT_FOUND, f"{text}; check the prefix, or use another backup")
 
 
 def internals_of(name: str) -> ClusterInternals:
@@ -159,43 +197,29 @@ def internals_of(name: str) -> ClusterInternals:
     return found
 
 
-def _report(name: str, backup: Backup, done: RestoreResult, as_json: bool) -> None:
-    if as_json:
-        fields = {"schema": "dynamo_ray.backup.restore/1", "backup": backup.name, "cluster": name}
-        render.show_json({**fields, "dry_run": done.comparison is not None, **asdict(done)})
-    if done.comparison is not None:
-        counts = done.comparison
-        render.log(
-            f"of {done.keys:,} keys {counts.new:,} are new to {name}, {counts.newer_in_backup:,} "
-            f"are newer in the backup, {counts.concurrent:,} are concurrent, {counts.covered:,} "
-            "are there already; nothing was changed"
-        )
-    else:
-        render.log(f"restored {done.keys:,} keys into {name}", "green")
-    if done.exact is not None:
-        _report_exact(name, done.exact)
+def _report(name: str, backup: Backup, done: RestoreResult, overwrite: bool) -> None:
+    is_dry_run = done.comparison is not None
+    kinds = {"keys": done.ordinary, "shared values": done.shared}
+    kinds |= {"exact keys": done.exact.counts} if done.exact else {}
+    for kind, counts in kinds.items():
+        numbers = {OUTCOMES[what][is_dry_run]: n for what, n in asdict(counts).items() if n}
+        if numbers:
+            told = ", ".join(f"{count:,} {what}" for what, count in numbers.items())
+            render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
+    if overwrite and not done.exact:
+        render.log("exact keys: the backup has none, so they stay as they are")
+    if done.not_restored:
+        render.log(done.advice(WAY_BACK), "yellow")
+    if is_dry_run:
+        render.log(UNCHANGED)
+    elif not done.not_restored and not done.behind and done.selected:
+        render.log(f"restored {backup.name} into {name}", "green")
     if done.behind:
         raise CommandError(
             Exit.DEGRADED,
             f"{', '.join(done.behind)} did not accept all restored copies from backup "
             f"{backup.name}, so some keys have too few replicas; wait for automatic repair, or "
             "run the restore again",
-        )
-
-
-def _report_exact(name: str, done: ExactRestoreResult) -> None:
-    if done.comparison is not None:
-        counts = done.comparison
-        render.log(
-            f"of {done.keys:,} exact keys {name} has {counts.covered:,} in the same or a newer "
-            f"version, and {counts.newer_in_backup:,} in an older one; {counts.new:,} are not "
-            "there, and are restored unless they were deleted recently"
-        )
-    else:
-        render.log(
-            f"restored {done.written:,} of {done.keys:,} exact keys"
-            + "; the cluster has the others in the same or a newer version"
-            * (done.written < done.keys)
         )
 
 

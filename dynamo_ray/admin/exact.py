@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.batching import BatchOptions
@@ -13,18 +13,26 @@ from dynamo_ray.client.session import Session
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.core.messages.summaries import summary_from
+from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.reading.listing import ExactRow, TooFewOwners
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
-__all__ = ["ExactRow", "Values", "keys_of", "parts_of", "rows_of", "scan_exact"]
+__all__ = ["ExactRow", "Values", "keys_of", "liveness_of", "parts_of", "rows_of", "scan_exact"]
 
 BATCH_KEYS, BATCH_BYTES = 500, 4 * 1024 * 1024
 T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
+
+
+class _Write(NamedTuple):
+    key: bytes
+    value: bytes | None = None
+    condition: int | None = None
+    ttl_ms: int = 0
 
 
 class Values:
@@ -45,23 +53,34 @@ class Values:
                 await asyncio.sleep(PAUSE_S)
         return [found[key] for key in keys]
 
-    async def restore(self, rows: Sequence[ExactRow]) -> int:
-        """Write exact keys from a backup to the cluster, and return how many were written.
+    async def restore(self, rows: Sequence[ExactRow]) -> set[bytes]:
+        """Write exact keys from a backup to the cluster, and return those that were written.
 
         A key is skipped if the cluster has deleted it, or has the same or a later version.
         """
-        done, deadline = 0, asyncio.get_running_loop().time() + RETRY_FOR_S
+        return await self._write(Kind.RESTORE, [_Write(*row) for row in rows])
+
+    async def put(self, rows: Sequence[ExactRow]) -> None:
+        """Give exact keys the values and lifetimes of `rows`, whatever they hold."""
+        puts = [_Write(row.key, row.value, None, min(row.left_ms, TTL_MAX_MS)) for row in rows]
+        await self._write(Kind.PUT, puts)
+
+    async def delete(self, keys: Sequence[bytes]) -> None:
+        await self._write(Kind.DELETE, [_Write(key) for key in keys])
+
+    async def _write(self, kind: Kind, rows: Sequence[_Write]) -> set[bytes]:
+        done, deadline = set[bytes](), asyncio.get_running_loop().time() + RETRY_FOR_S
         while rows:
             with self._writes.ids(len(rows)) as ids:
-                ends = await self._restored(rows, ids, deadline)
-            done += sum(not isinstance(one, DynamoError) and one.end == End.DONE for one in ends)
+                results = list(zip(rows, await self._sent(kind, rows, ids, deadline), strict=True))
+            answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
+            done.update(row.key for row, one in answered if one.end == End.DONE)
             # Ids are rejected if this client's time was behind. It is now corrected, so retry.
-            results = zip(rows, ends, strict=True)
             rows = [row for row, one in results if isinstance(one, ForgottenError)]
         return done
 
-    async def _restored(
-        self, rows: Sequence[ExactRow], ids: Sequence[bytes], deadline: float
+    async def _sent(
+        self, kind: Kind, rows: Sequence[_Write], ids: Sequence[bytes], deadline: float
     ) -> list[Any]:
         ends: list[Any] = [None] * len(rows)
         left, options = [*range(len(rows))], OPTIONS
@@ -70,9 +89,9 @@ class Values:
             columns = (
                 [row.key for row in some],
                 [row.value for row in some],
-                [int(Kind.RESTORE)] * len(some),
-                [row.version for row in some],
-                [row.left_ms for row in some],
+                [int(kind)] * len(some),
+                [row.condition for row in some],
+                [row.ttl_ms for row in some],
                 [ids[at] for at in left],  # a retried operation keeps its id
             )
             failed = []
@@ -121,6 +140,25 @@ async def keys_of(
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.
+    async for page in _summaries_of(reader, partition, lost):
+        sizes = {}
+        for key, known in page.items():
+            if any(mark.version for mark in known):  # skip keys that all owners have deleted
+                sizes[key] = max(mark.size for mark in known)
+        for keys in parts_of(list(sizes), list(sizes.values())):
+            yield keys
+
+
+async def liveness_of(reader: Reader, partition: int) -> AsyncGenerator[dict[bytes, bool], None]:
+    """Yield pages of a partition's exact keys, with True for a value and False for a tombstone."""
+    async for page in _summaries_of(reader, partition):
+        latest = {key: max(known) for key, known in page.items()}
+        yield {key: bool(one.version) for key, one in latest.items() if one.ballot}
+
+
+async def _summaries_of(
+    reader: Reader, partition: int, lost: set[int] | None = None
+) -> AsyncGenerator[dict[bytes, list[KeySummary]], None]:
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, may_wait=not lost):
         if isinstance(page, TooFewOwners) and page.is_lost and lost is not None:
@@ -134,13 +172,8 @@ async def keys_of(
                 f" with fewer than {needed}, some keys may be missing"
             )
             raise UnavailableError(needed, answered, text)
-        sizes = {}
-        for key, marks in zip(page.keys, page.marks, strict=True):
-            known = [*map(summary_from, marks.values())]
-            if any(mark.version for mark in known):  # skip keys that all owners have deleted
-                sizes[key] = max(mark.size for mark in known)
-        for keys in parts_of(list(sizes), list(sizes.values())):
-            yield keys
+        rows = zip(page.keys, page.marks, strict=True)
+        yield {key: [*map(summary_from, marks.values())] for key, marks in rows}
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:

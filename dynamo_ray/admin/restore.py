@@ -1,21 +1,31 @@
-"""Restores a backup into a running cluster by merging it with the data that is already there.
+"""Restores a backup into a running cluster, by merging it with the data there or overwriting that.
 
 Each key goes to its current owners, so the cluster may differ from the original in size or number
 of partitions. The owners merge the key's state like a copy from another replica. So newer data
 stays, a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
+
+An overwrite first reads each key from all nodes, and then sends the owners a state that replaces
+what it has read (admin/restore_states.py). Keys for which the backup has no value keep theirs.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from typing import Any, NamedTuple
 
+from dynamo_ray import runtime
+from dynamo_ray.admin import restore_states
 from dynamo_ray.admin.backup import OnProgress, verify
-from dynamo_ray.admin.exact import Values, parts_of
+from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
+from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
+from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult, RestoreResult
+from dynamo_ray.admin.restore_source import Source
+from dynamo_ray.admin.restore_states import Decision
+from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
@@ -27,12 +37,20 @@ from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merge
 from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.restoring import restorer_id
 from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
-from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
-from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.wire.keys import client_credentials, client_token, peer_credentials
+
+__all__ = [
+    "ClusterInternals",
+    "DryRunCounts",
+    "ExactRestoreResult",
+    "RestoreResult",
+    "peer_connections",
+    "restore",
+]
 
 BATCH_KEYS = 500
 BATCH_BYTES = 1024 * 1024
@@ -57,57 +75,22 @@ def peer_connections(cluster: ClusterInternals) -> NodeConnections:
     return NodeConnections(placed(cluster.charter, cluster.view), credentials, again_s=0)
 
 
-@dataclass(slots=True)
-class DryRunCounts:
-    new: int = 0
-    newer_in_backup: int = 0
-    concurrent: int = 0
-    covered: int = 0  # the cluster has the same state or a newer one
-
-    def count(self, held: bytes | None, state: bytes) -> None:
-        merged = state if held is None else merge(held, state)
-        if held is None:
-            self.new += 1
-        elif merged == held:
-            self.covered += 1
-        elif merged == state:
-            self.newer_in_backup += 1
-        else:
-            self.concurrent += 1
-
-
-@dataclass(slots=True)
-class ExactRestoreResult:
-    keys: int = 0
-    written: int = 0
-    comparison: DryRunCounts | None = None
-
-    def count(self, held: int, version: int) -> None:
-        comparison = self.comparison = self.comparison or DryRunCounts()
-        comparison.new += not held
-        comparison.newer_in_backup += 0 < held < version
-        comparison.covered += held >= version
-
-
-@dataclass(slots=True)
-class RestoreResult:
-    keys: int  # the number of ordinary keys
-    behind: list[str]  # the owners that did not receive all of their keys
-    comparison: DryRunCounts | None = None
-    exact: ExactRestoreResult | None = None
-
-
 async def restore(
     cluster: ClusterInternals,
     folder: Folder,
     backup: Backup,
     on_progress: OnProgress,
     dry_run: bool = False,
+    *,
+    overwrite: bool = False,
+    prefix: bytes = b"",
 ) -> RestoreResult:
-    """Merge a backup into a cluster. With `dry_run`, compare their keys but write nothing.
+    """Restore the backup's keys that begin with `prefix`. With `dry_run`, only report the effect.
+
+    With `overwrite`, their values replace the current ones. Otherwise the two are merged.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged. Raises
-    RestoreStoppedError if fewer than W owners accept a key; it is then safe to restore again.
+    UnavailableError if too few nodes answer; it is then safe to restore again.
     """
     damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
     if damaged:
@@ -117,51 +100,33 @@ async def restore(
             " restored; use another backup",
             damaged,
         )
-    with closing(peer_connections(cluster)) as nodes:
-        restoring = _Restorer(nodes, cluster.charter.settings, folder, backup, on_progress)
-        done = await restoring.run(dry_run)
-    if backup.exact_files:
-        done.exact = await _restore_exact(cluster, folder, backup, on_progress, dry_run)
-    return done
+    settings = cluster.charter.settings
+    source = Source(folder, backup, prefix, settings.partitions)
+    roots = await roots_in(source, overwrite)
+    async with AsyncExitStack() as stack:
+        nodes = stack.enter_context(closing(peer_connections(cluster)))
+        restorer = _Restorer(nodes, settings, source, on_progress, dry_run)
+        if not overwrite and not backup.exact_files:
+            return await restorer.run()
+        session, reader = await stack.enter_async_context(_as_client(cluster, backup))
+        done = await restorer.run(reader if overwrite else None)
+        if backup.exact_files:
+            values = Values(session)
+            exact = ExactRestorer(source, roots, reader, values, on_progress, overwrite, dry_run)
+            done.exact = await exact.run()
+        return done
 
 
-async def _restore_exact(
-    cluster: ClusterInternals,
-    folder: Folder,
-    backup: Backup,
-    on_progress: OnProgress,
-    dry_run: bool,
-) -> ExactRestoreResult:
-    done, size = ExactRestoreResult(), 0
+@asynccontextmanager
+async def _as_client(
+    cluster: ClusterInternals, backup: Backup
+) -> AsyncIterator[tuple[Session, Reader]]:
     members = [*serving(cluster.view), *cluster.view.nodes().values()]
-    seeds = [(member.host, member.port) for member in members]
-    session = Session(seeds, client_credentials(client_token(cluster.secrets[0])))
-    try:
-        await session.open(REQUEST_S)
-        values = Values(session)
-        for count, partition in enumerate(sorted(backup.exact_files)):
-            rows = await asyncio.to_thread(archive.read_exact_file, folder, backup, partition)
-            for part in parts_of(rows, [len(row.value) for row in rows]):
-                if dry_run:
-                    found = await values.get([row.key for row in part])
-                    for one, row in zip(found, part, strict=True):
-                        done.count(one.version, row.version)
-                else:
-                    done.written += await values.restore(part)
-                done.keys, size = done.keys + len(part), size + sum(len(row.value) for row in part)
-                on_progress(count, len(backup.exact_files), done.keys, size)
-    except StorageError as error:  # the file was damaged after it was verified
-        raise _unreadable(folder, backup, error) from error
-    finally:
-        session.close()
-    return done
-
-
-def _unreadable(folder: Folder, backup: Backup, error: StorageError) -> BackupRefusedError:
-    return BackupRefusedError(
-        f"the restore stopped partway because a file of the backup {folder.name}/{backup.name}"
-        f" cannot be read ({error}); restore again from an intact copy"
-    )
+    credentials = client_credentials(client_token(cluster.secrets[0]))
+    with closing(Session([(one.host, one.port) for one in members], credentials)) as session:
+        await session.open(REQUEST_S, members_only=not backup.exact_files)
+        async with open_reader(session, credentials) as reader:
+            yield session, reader
 
 
 class _RingChangedError(Exception):
@@ -182,46 +147,95 @@ class _Batch(NamedTuple):
         )
 
 
+_Work = Callable[[_Batch], Coroutine[Any, Any, None]]
+
+
 class _Restorer:
+    """One run over the ordinary keys and shared values."""
+
     def __init__(
         self,
         nodes: NodeConnections,
         settings: Settings,
-        folder: Folder,
-        backup: Backup,
+        source: Source,
         on_progress: OnProgress,
+        dry_run: bool,
     ) -> None:
-        self._nodes, self._settings = nodes, settings
-        self._folder, self._backup, self._on_progress = folder, backup, on_progress
-        self._comparison = DryRunCounts()
+        self._nodes, self._settings, self._source = nodes, settings, source
+        self._on_progress, self._dry_run = on_progress, dry_run
+        self._result = RestoreResult(0, [], DryRunCounts() if dry_run else None)
+        self._writer = restorer_id(runtime.wall_ms(), runtime.random_bytes(8))
         self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
-        self._done = self._keys = self._bytes = 0
+        self._partition = self._bytes = 0
 
-    async def run(self, dry_run: bool) -> RestoreResult:
+    async def run(self, reader: Reader | None = None) -> RestoreResult:
+        """Overwrite what `reader` finds, or merge if there is no reader."""
         tasks: set[asyncio.Task[None]] = set()
         try:
-            for partition in sorted(self._backup.files):
-                for batch in await asyncio.to_thread(self._read, partition):
-                    tasks.add(asyncio.create_task(self._handle(batch, dry_run)))
+            async for partition, saved in self._source.states():
+                self._partition = partition
+                work: _Work = self._merge_batch
+                if reader is not None:
+                    work = partial(self._overwrite_batch, await self._read_all(reader, saved))
+                for batch in self._batches(list(saved), list(saved.values())):
+                    tasks.add(asyncio.create_task(work(batch)))
                     tasks = await _limit_pending(CONCURRENCY - 1, tasks)
-                self._done += 1
                 self._report()
             await _limit_pending(0, tasks)
         finally:
             for task in tasks:
                 task.cancel()
-        return RestoreResult(
-            self._keys, self._failed_names(), self._comparison if dry_run else None
-        )
+        self._result.behind = self._failed_names()
+        return self._result
 
-    def _read(self, partition: int) -> list[_Batch]:
-        try:
-            columns = archive.read_file(self._folder, self._backup, partition)
-        except StorageError as error:  # the file was damaged after it was verified
-            raise _unreadable(self._folder, self._backup, error) from error
-        return list(self._batches(columns.keys, columns.states))
+    async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return the current states of the keys `saved`, and count the partition's other keys."""
+        # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
+        held = {}
+        async for rows in reader.states(self._partition, self._source.prefix):
+            now_ms = runtime.wall_ms()
+            for key, state in zip(rows.keys, rows.states, strict=True):
+                if key in saved:
+                    held[key] = state
+                elif decision := restore_states.unsaved(state, now_ms):
+                    self._count(decision)
+        return held
 
-    def _batches(self, keys: Sequence[bytes], states: Sequence[bytes | None]) -> Iterator[_Batch]:
+    async def _merge_batch(self, batch: _Batch) -> None:
+        held: dict[bytes, bytes] = {}
+        await self._at_owners(batch, partial(self._fetch, held))
+        now_ms, rows = runtime.wall_ms(), zip(batch.keys, batch.states, strict=True)
+        decisions = [restore_states.merging(held.get(key), saved, now_ms) for key, saved in rows]
+        await self._carry_out(batch, held, decisions)
+
+    async def _overwrite_batch(self, held: dict[bytes, bytes], batch: _Batch) -> None:
+        now_ms = runtime.wall_ms()
+        decisions = [
+            restore_states.overwrite(key, held.get(key), saved, self._writer, now_ms)
+            for key, saved in zip(batch.keys, batch.states, strict=True)
+        ]
+        await self._carry_out(batch, held, decisions)
+
+    async def _carry_out(
+        self, batch: _Batch, held: dict[bytes, bytes], decisions: Sequence[Decision]
+    ) -> None:
+        if self._result.comparison is not None:
+            for key, saved in zip(batch.keys, batch.states, strict=True):
+                self._result.comparison.count(held.get(key), saved)
+        else:
+            # The new states may be much larger than the saved ones, so they are batched anew.
+            for part in self._batches(batch.keys, [decision.state for decision in decisions]):
+                await self._at_owners(part, self._merge)
+        for decision in decisions:
+            self._count(decision)
+        self._result.keys += len(batch.keys)
+        self._bytes += sum(map(len, batch.states))
+        self._report()
+
+    def _count(self, decision: Decision) -> None:
+        (self._result.shared if decision.is_shared else self._result.ordinary).add(decision.outcome)
+
+    def _batches(self, keys: Sequence[bytes], states: Sequence[bytes]) -> Iterator[_Batch]:
         batches: dict[tuple[bytes, ...], _Batch] = {}
         sizes: dict[tuple[bytes, ...], int] = {}
         for key, state in zip(keys, states, strict=True):
@@ -232,24 +246,20 @@ class _Restorer:
             batch = batches.setdefault(owners, new)
             batch.keys.append(key)
             batch.partitions.append(partition)
-            batch.states.append(state or b"")
-            sizes[owners] = sizes.get(owners, 0) + len(key) + len(state or b"")
+            batch.states.append(state)
+            sizes[owners] = sizes.get(owners, 0) + len(key) + len(state)
             if len(batch.keys) >= BATCH_KEYS or sizes[owners] >= BATCH_BYTES:
                 yield batches.pop(owners)
                 sizes[owners] = 0
         yield from batches.values()
 
-    async def _handle(self, batch: _Batch, dry_run: bool) -> None:
+    async def _at_owners(self, batch: _Batch, work: _Work) -> None:
+        """Call `work` with the batch, and again with its keys' new owners if those have changed."""
         retries, left = StaleRingRetries(), [batch]
         while left:
             part = left.pop()
             try:
-                if dry_run:
-                    held = await self._fetch(part)
-                    for key, state in zip(part.keys, part.states, strict=True):
-                        self._comparison.count(held[key], state)
-                else:
-                    await self._merge(part)
+                await work(part)
             except _RingChangedError as stale:
                 pause_s = retries.pause_s(part.epoch)
                 if pause_s is None:
@@ -259,12 +269,9 @@ class _Restorer:
                     await self._nodes.reach(stale.nodes)
                     await self._nodes.learn(stale.nodes)
                 left += self._batches(part.keys, part.states)
-        self._keys += len(batch.keys)
-        self._bytes += sum(map(len, batch.states))
-        self._report()
 
     def _report(self) -> None:
-        self._on_progress(self._done, len(self._backup.files), self._keys, self._bytes)
+        self._on_progress(self._partition, self._source.partitions, self._result.keys, self._bytes)
 
     def _failed_names(self) -> list[str]:
         members = self._nodes.ring.members
@@ -280,23 +287,22 @@ class _Restorer:
         if accepted < self._settings.w:
             raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
 
-    async def _fetch(self, batch: _Batch) -> dict[bytes, bytes | None]:
+    async def _fetch(self, held: dict[bytes, bytes], batch: _Batch) -> None:
+        """Merge the owners' states of the batch's keys into `held`."""
         message = Fetch(batch.keys, batch.partitions)
         answers = await self._ask_all(batch.owners, batch.epoch, message)
         fetched = [answer for answer in answers if isinstance(answer, Fetched)]
         if len(batch.keys) > 1 and any(_is_too_long(answer) for answer in answers):
             middle = len(batch.keys) // 2
-            halves = (slice(None, middle), slice(middle, None))
-            first, second = [await self._fetch(batch.part(half)) for half in halves]
-            return first | second
-        if len(fetched) < self._settings.r:
+            for half in (slice(None, middle), slice(middle, None)):
+                await self._fetch(held, batch.part(half))
+            return
+        if self._dry_run and len(fetched) < self._settings.r:  # a real restore needs only W owners
             raise UnavailableError(self._settings.r, len(fetched))
-        held: dict[bytes, bytes | None] = dict.fromkeys(batch.keys)
         for answer in fetched:
             for key, state in zip(batch.keys, answer.states, strict=True):
-                other = held[key]
-                held[key] = merge(other, state) if other and state else other or state
-        return held
+                if state:
+                    held[key] = merge(held.get(key, state), state)
 
     async def _ask_all(self, owners: Sequence[bytes], epoch: bytes, message: Any) -> list[Any]:
         answers = await asyncio.gather(*(self._ask(node, epoch, message) for node in owners))

@@ -18,13 +18,13 @@ from dynamo_ray.actors import ray_selection
 from dynamo_ray.actors.uninterrupted import uninterrupted
 from dynamo_ray.admin.exact import scan_exact
 from dynamo_ray.admin.redis_status import RedisStatus
-from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
 from dynamo_ray.admin.scan import scan as scan_keys
 from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking import Client
-from dynamo_ray.client.rows import bool_of, seconds_of
-from dynamo_ray.cluster import directory
+from dynamo_ray.client.rows import Key, bool_of, key_bytes, seconds_of
+from dynamo_ray.cluster import backups, directory
 from dynamo_ray.cluster import redis_port as redis
 from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
@@ -102,6 +102,43 @@ class Cluster(NodeChanges):
         With `exact`, yield the exact keys instead. Raises UnavailableError if too few nodes answer.
         """
         return scan(self.addresses, self.token, exact=exact)
+
+    def backup(self, uri: str | os.PathLike[str], *, exact: bool = True) -> str:
+        """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
+
+        With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
+        answer, and BackupError if the folder cannot be written.
+        """
+        way = _way(self.addresses, self.token)
+        return backups.back_up(way, self.token, uri, bool_of("exact", exact))
+
+    def restore(
+        self,
+        backup: str | os.PathLike[str],
+        *,
+        overwrite: bool = False,
+        prefix: Key = b"",
+        dry_run: bool = False,
+    ) -> RestoreResult:
+        """Restore the keys that begin with `prefix` from a backup, and return a report.
+
+        By default the backup is merged: newer values are kept and deleted keys stay deleted, which
+        the report counts as `not_restored`. With `overwrite`, the backup's values replace all later
+        changes, without a confirmation. Keys that were created after the backup stay in either
+        case. With `dry_run`, only the report is returned. See docs/operating.md.
+
+        Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
+        and BackupRefusedError if it is damaged. After an UnavailableError or an interruption,
+        repeat the call.
+        """
+        overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)
+        start = key_bytes(prefix)
+        found = internals(self.name)
+        if found.charter.cluster_id != self.charter.cluster_id:
+            raise ClusterNotFoundError(
+                f"the name {self.name!r} now belongs to another cluster; attach to it again"
+            )
+        return backups.restore(found, backup, overwrite, start, dry_run)
 
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import cli.backup
-from dynamo_ray import Cluster
+from dynamo_ray import BackupNotFoundError, Cluster
 from dynamo_ray.actors.local_ray import _pids_of
 from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.admin.restore_report import RestoreCounts
+from dynamo_ray.cluster.backups import _run_interruptibly
 from dynamo_ray.profiles import load_profile
 from tests.cli.conftest import Command
 from tests.server.loopback import Threaded
@@ -62,6 +67,77 @@ def test_backup_create_verify_and_restore_round_trip(
     done = dr("backup", "restore", where, "fragile", "--yes", "--json")
     assert done.code == 0 and (done.json["keys"], done.json["behind"]) == (5, [])
     assert dr("get", "k0").out == b"newer" and dr("get", "k4").code == 3
+
+
+def test_restore_says_what_it_leaves_and_overwrite_undoes_it(
+    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
+) -> None:
+    inside("fragile", fragile)
+    for key in ("p:1", "p:7", "q:1"):
+        dr("put", key, "good")
+    where = dr("backup", "create", str(tmp_path)).out.decode().strip()
+    dr("delete", "p:1")
+    for key in ("p:7", "p:8", "q:1"):
+        dr("put", key, "oops")
+
+    compared = dr("backup", "restore", where, "--dry-run")
+    assert "keys: 1 deleted since and to stay deleted, 2 to keep a newer value" in compared.err
+    merged = dr("backup", "restore", where, "--yes", "--json")
+    assert "keys: 1 deleted since and still deleted, 2 left with a newer value" in merged.err
+    assert (merged.json["not_restored"], merged.json["ordinary"]["stay_deleted"]) == (3, 1)
+    assert all("--overwrite" in text for text in (compared.err, merged.err, merged.json["advice"]))
+    assert merged.code == 0 and "restored" not in merged.err
+
+    undo = ("backup", "restore", where, "--overwrite", "--prefix")
+    asked = dr(*undo, "p:")
+    assert asked.code == 2 and "later changes to the backup's keys are lost" in asked.err
+    assert "1 to restore, 1 to overwrite, 1 not in the backup" in dr(*undo, "p:", "--dry-run").err
+    assert (dr(*undo, "", "--yes").code, dr(*undo, "typo", "--yes").code) == (2, 3)
+    assert dr("get", "p:7").out == b"oops"
+    done = dr(*undo, "p:", "--yes", "--json")
+    assert (done.code, done.json["not_restored"], done.json["advice"]) == (0, 0, "")
+    values = [dr("get", key).out for key in ("p:1", "p:7", "p:8", "q:1")]
+    assert values == [b"good", b"good", b"oops", b"oops"]
+
+
+def test_a_cluster_handle_backs_up_and_restores(
+    fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    loopback = fragile.cluster
+    found = ClusterInternals(loopback.charter, loopback.view(), loopback.secrets)
+    monkeypatch.setattr("dynamo_ray.cluster.lifecycle.internals", lambda name: found)
+    cluster = Cluster(loopback.charter, fragile.address, loopback.token)
+    with cluster.connect(timeout_s=20) as client:
+        client.put("k", b"good")
+        where = cluster.backup(tmp_path, exact=False)
+        client.put("k", b"oops")
+        assert cluster.restore(where).ordinary == RestoreCounts(keep_newer=1)
+        assert "overwrite=True" in caplog.text
+        assert cluster.restore(Path(where), overwrite=True, dry_run=True).ordinary.overwritten == 1
+        with pytest.raises(BackupNotFoundError, match="begins with"):
+            cluster.restore(where, overwrite=True, prefix="typo")
+        for wrong in ({"overwrite": "no"}, {"prefix": None}):
+            with pytest.raises(TypeError):
+                cluster.restore(where, **wrong)  # type: ignore[arg-type]
+        assert client.get("k").value == b"oops"
+        assert not cluster.restore(where, overwrite=True, prefix="k").not_restored
+        assert client.get("k").value == b"good"
+
+
+def test_ctrl_c_cancels_a_restore_from_python() -> None:
+    cancelled = []
+
+    async def work() -> None:
+        try:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            await asyncio.sleep(60)
+        except asyncio.CancelledError:
+            cancelled.append(True)
+            raise
+
+    with pytest.raises(KeyboardInterrupt):
+        _run_interruptibly(work())
+    assert cancelled
 
 
 def test_backup_commands_report_down_nodes_and_damaged_files(

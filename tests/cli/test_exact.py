@@ -308,6 +308,6 @@ def test_backup_commands_count_exact_keys(
     assert head.endswith("exact keys") and row.endswith(" 1")
     assert dr("backup", "verify", where, "--json").json["exact_keys"] == 1
     compared = dr("backup", "restore", where, "--dry-run")
-    assert "of 1 exact keys fragile has 1 in the same or a newer version" in compared.err
+    assert "exact keys: 1 there already" in compared.err
     done = dr("backup", "restore", where, "--yes", "--json")
     assert done.code == 0 and (done.json["exact"]["keys"], done.json["exact"]["written"]) == (1, 0)

@@ -1,0 +1,187 @@
+"""Restores the exact keys of a backup. Each write gives its key a higher version number.
+
+A composite (admin/composites.py) is selected by its root, and restored as a whole: first its parts,
+and last its root. So an interrupted restore leaves no root that leads to the wrong parts, and a
+repetition finds what is left to do. An overwrite also deletes the parts that the backup lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from dynamo_ray import runtime
+from dynamo_ray.admin.backup import OnProgress
+from dynamo_ray.admin.composites import composite_of_part, composite_of_root, tracks_parts
+from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
+from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
+from dynamo_ray.admin.restore_source import Source
+from dynamo_ray.admin.scan import Reader
+from dynamo_ray.client.exact_operations import ExactResult
+from dynamo_ray.errors import BackupRefusedError, BadRequestError
+
+# A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
+SHORTENED = 0.9
+
+
+async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
+    """Return the root of each composite in the backup, by the composite's id.
+
+    Raises BadRequestError or BackupRefusedError if the restore would leave one of them incomplete.
+    """
+    roots: dict[bytes, bytes] = {}
+    touched: set[bytes] = set()
+    async for _, rows in source.exact_rows():
+        for key in rows:
+            if (composite := composite_of_root(key)) is not None:
+                roots[composite] = key
+            elif key.startswith(source.prefix) and (composite := composite_of_part(key)):
+                touched.add(composite)
+    if cut := [x for x in map(roots.get, touched) if x and not x.startswith(source.prefix)]:
+        raise BadRequestError(
+            "the prefix selects only a part of a first_seen set or LangGraph thread, so nothing was"
+            f" restored; select all of it with the prefix {min(cut).decode(errors='replace')!r}"
+        )
+    is_selected = any(root.startswith(source.prefix) for root in roots.values())
+    if overwrite and source.backup.exact_lost and is_selected:
+        raise BackupRefusedError(
+            "the backup lacks some exact keys, so its first_seen sets and LangGraph threads may be"
+            " incomplete, and nothing was restored; use another backup, or a prefix without them"
+        )
+    return roots
+
+
+class ExactRestorer:
+    """One run over the exact keys. `roots` is the result of `roots_in`."""
+
+    def __init__(
+        self,
+        source: Source,
+        roots: dict[bytes, bytes],
+        reader: Reader,
+        values: Values,
+        on_progress: OnProgress,
+        overwrite: bool,
+        dry_run: bool,
+    ) -> None:
+        self._source, self._roots, self._reader, self._values = source, roots, reader, values
+        self._on_progress, self._overwrite, self._dry_run = on_progress, overwrite, dry_run
+        self._done, self._bytes = ExactRestoreResult(), 0
+        self._rewound: set[bytes] = set()  # the roots that are overwritten
+        self._left_alone: set[bytes] = set()  # the roots that must not be written
+        self._deleted_roots: set[bytes] = set()
+
+    async def run(self) -> ExactRestoreResult:
+        if self._overwrite and self._roots:
+            async for _, rows in self._source.exact_rows():
+                for part in _batches(self._selected(rows, are_roots=True)):
+                    await self._look_at_roots(part)
+        async for partition, rows in self._source.exact_rows():
+            deleted = await self._look_at_partition(partition, rows)
+            self._deleted_roots.update(filter(composite_of_root, deleted))
+            for part in _batches(self._selected(rows, are_roots=False)):
+                await self._restore(part, deleted)
+            self._on_progress(partition + 1, self._source.partitions, self._done.keys, self._bytes)
+        if self._roots:
+            async for _, rows in self._source.exact_rows():
+                for part in _batches(self._selected(rows, are_roots=True)):
+                    await self._restore(part, self._deleted_roots)
+        return self._done
+
+    def _root_of(self, key: bytes) -> bytes:
+        """Return the root of the backup's composite to which `key` belongs, or else `key`."""
+        return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
+
+    def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
+        return [
+            row
+            for key, row in rows.items()
+            if self._root_of(key).startswith(self._source.prefix)
+            and (composite_of_root(key) is not None) == are_roots
+        ]
+
+    async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
+        for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
+            if self._is_same(row, found) and tracks_parts(row.key):
+                continue
+            is_kept = self._has_expired(row) and found.version >= row.version
+            (self._left_alone if is_kept else self._rewound).add(row.key)
+
+    async def _look_at_partition(self, partition: int, saved: Collection[bytes]) -> set[bytes]:
+        """Handle the keys that the backup lacks. Return those of `saved` that have a tombstone."""
+        deleted: set[bytes] = set()
+        if not self._overwrite and not (self._dry_run and saved):
+            return deleted  # the owners refuse to restore those
+        async for page in liveness_of(self._reader, partition):
+            deleted.update(key for key, is_live in page.items() if not is_live and key in saved)
+            if self._overwrite:
+                await self._count_unsaved([x for x in page if page[x] and x not in saved])
+        return deleted
+
+    async def _count_unsaved(self, keys: Sequence[bytes]) -> None:
+        roots = {key: self._root_of(key) for key in keys}
+        surplus = [key for key, root in roots.items() if root in self._rewound]
+        selected = sum(root.startswith(self._source.prefix) for root in roots.values())
+        self._done.counts.add(Outcome.DELETED, len(surplus))
+        self._done.counts.add(Outcome.ONLY_IN_CLUSTER, selected - len(surplus))
+        if not self._dry_run:
+            await self._values.delete(surplus)
+
+    async def _restore(self, rows: Sequence[ExactRow], deleted: Collection[bytes]) -> None:
+        held = dict(zip(rows, await self._values.get([row.key for row in rows]), strict=True))
+        wanted = [row for row in rows if self._root_of(row.key) not in self._left_alone]
+        # This kind of write comes first even in an overwrite. It takes a key far beyond the version
+        # in the backup, which clients may know from another cluster.
+        older = [row for row in wanted if held[row].version < row.version]
+        if self._dry_run:
+            written = {row.key for row in older if row.key not in deleted}
+        else:
+            written = await self._values.restore(older)
+        if self._overwrite:
+            forced = [x for x in wanted if x.key not in written and self._must_force(x, held[x])]
+            if not self._dry_run:
+                await self._values.put(forced)
+            written.update(row.key for row in forced)
+        for row, found in held.items():
+            outcome = self._outcome(row, found, row.key in written)
+            self._done.counts.add(outcome)
+            if outcome is Outcome.STAY_DELETED and (root := self._root_of(row.key)) != row.key:
+                self._left_alone.add(root)
+            if self._dry_run:
+                self._done.count(found.version, row.version)
+        self._done.keys += len(rows)
+        self._done.written += 0 if self._dry_run else len(written)
+        self._bytes += sum(len(row.value) for row in rows)
+
+    def _must_force(self, row: ExactRow, found: ExactResult) -> bool:
+        if row.key in self._rewound:
+            return True
+        # A lease that has run out must not take a lock from its present holder.
+        return not self._is_same(row, found) and not self._has_expired(row)
+
+    def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
+        is_live = found.value is not None
+        if self._is_same(row, found):
+            return Outcome.PRESENT
+        if is_written:
+            return Outcome.OVERWRITTEN if is_live and self._overwrite else Outcome.RESTORED
+        if self._overwrite:
+            return Outcome.ONLY_IN_CLUSTER if is_live else Outcome.WITHOUT_VALUE
+        if self._has_expired(row):
+            return Outcome.WITHOUT_VALUE
+        return Outcome.KEEP_NEWER if is_live else Outcome.STAY_DELETED
+
+    def _is_same(self, row: ExactRow, found: ExactResult) -> bool:
+        if found.value != row.value or bool(found.left_ms) != bool(row.left_ms):
+            return False
+        return found.version == row.version or found.left_ms >= SHORTENED * self._left_ms(row)
+
+    def _has_expired(self, row: ExactRow) -> bool:
+        """Return whether the value would have expired by now. A part lasts as long as its root."""
+        return bool(row.left_ms) and self._left_ms(row) <= 0 and self._root_of(row.key) == row.key
+
+    def _left_ms(self, row: ExactRow) -> int:
+        return row.left_ms - max(0, runtime.wall_ms() - self._source.backup.origin.created_ms)
+
+
+def _batches(rows: Sequence[ExactRow]) -> list[list[ExactRow]]:
+    return list(parts_of(rows, [len(row.value) for row in rows]))

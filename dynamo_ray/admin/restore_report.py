@@ -1,0 +1,134 @@
+"""What a restore reports: how many keys ended up with the backup's value, and how many did not."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum, auto
+from typing import Any
+
+from dynamo_ray.core.versions.merge import merge
+
+
+class Outcome(StrEnum):
+    """What a restore does to one key. Each is a field of RestoreCounts."""
+
+    RESTORED = auto()
+    OVERWRITTEN = auto()
+    PRESENT = auto()
+    STAY_DELETED = auto()
+    KEEP_NEWER = auto()
+    MERGED = auto()
+    DELETED = auto()
+    WITHOUT_VALUE = auto()
+    ONLY_IN_CLUSTER = auto()
+
+
+@dataclass(slots=True)
+class RestoreCounts:
+    """The numbers of keys by what a restore did to them, or by what it would do in a dry run."""
+
+    restored: int = 0
+    """They got the backup's value, and had none or an older one."""
+    overwritten: int = 0
+    """They got the backup's value in place of another one. Only with `overwrite`."""
+    present: int = 0
+    """They had the backup's value already."""
+    stay_deleted: int = 0
+    """They were deleted or have expired since the backup, and stay so. Never with `overwrite`."""
+    keep_newer: int = 0
+    """They were changed since the backup, and keep their value. Never with `overwrite`."""
+    merged: int = 0
+    """They now have both the backup's value and their own. Never with `overwrite`."""
+    deleted: int = 0
+    """The backup has a later delete, or they were parts of something that was overwritten."""
+    without_value: int = 0
+    """The backup has only a tombstone or an expired value for them."""
+    only_in_cluster: int = 0
+    """They keep a value because the backup has none for them. Counted only with `overwrite`."""
+
+    @property
+    def not_restored(self) -> int:
+        """The number of keys whose value differs from the one in the backup after the restore."""
+        return self.stay_deleted + self.keep_newer + self.merged
+
+    def add(self, outcome: Outcome, count: int = 1) -> None:
+        setattr(self, outcome, getattr(self, outcome) + count)
+
+
+@dataclass(slots=True)
+class DryRunCounts:
+    """The numbers of keys by how their histories in the backup and in the cluster are related."""
+
+    new: int = 0
+    newer_in_backup: int = 0
+    concurrent: int = 0
+    covered: int = 0  # the cluster has the same state or a newer one
+
+    def count(self, held: bytes | None, state: bytes) -> None:
+        merged = state if held is None else merge(held, state)
+        if held is None:
+            self.new += 1
+        elif merged == held:
+            self.covered += 1
+        elif merged == state:
+            self.newer_in_backup += 1
+        else:
+            self.concurrent += 1
+
+
+# Programs compare results with ones that they construct, so later fields are not compared.
+@dataclass(slots=True)
+class ExactRestoreResult:
+    """The part of a RestoreResult that is about exact keys."""
+
+    keys: int = 0
+    written: int = 0
+    comparison: DryRunCounts | None = None
+    counts: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
+
+    def count(self, held: int, version: int) -> None:
+        comparison = self.comparison = self.comparison or DryRunCounts()
+        comparison.new += not held
+        comparison.newer_in_backup += 0 < held < version
+        comparison.covered += held >= version
+
+
+@dataclass(slots=True)
+class RestoreResult:
+    """The report of a restore or of its dry run. Check `not_restored` after undoing a mistake."""
+
+    keys: int
+    """The number of the backup's ordinary keys that were selected, including shared values."""
+    behind: list[str]
+    """The owners that did not receive all of their keys."""
+    comparison: DryRunCounts | None = None
+    """Set only by a dry run."""
+    exact: ExactRestoreResult | None = None
+    """None if the backup has no exact keys."""
+    ordinary: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
+    shared: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
+
+    @property
+    def selected(self) -> int:
+        """The number of the backup's keys of all kinds that have the prefix."""
+        return self.keys + (self.exact.keys if self.exact else 0)
+
+    @property
+    def not_restored(self) -> int:
+        """The number of keys of all kinds whose value differs from the one in the backup."""
+        exact = self.exact.counts.not_restored if self.exact else 0
+        return self.ordinary.not_restored + self.shared.not_restored + exact
+
+    def advice(self, option: str = "overwrite=True") -> str:
+        """Return a sentence that says how to restore the remaining keys, or "" if none remain."""
+        if not self.not_restored:
+            return ""
+        keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"
+        return (
+            f"a restore keeps later changes, so it leaves {keys} different from the backup; to undo"
+            f" those changes, restore with {option}"
+        )
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the report as plain values, for JSON."""
+        return {**asdict(self), "not_restored": self.not_restored}

@@ -1,0 +1,66 @@
+"""Reads the keys that a restore has selected from a backup, grouped by the cluster's partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Collection
+from typing import TypeVar
+
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.reading.listing import ExactRow
+from dynamo_ray.errors import BackupRefusedError
+from dynamo_ray.storage import archive
+from dynamo_ray.storage.archive import Backup
+from dynamo_ray.storage.disk import Folder
+from dynamo_ray.storage.errors import StorageError
+
+T = TypeVar("T")
+
+
+class Source:
+    """A verified backup, as seen by a cluster with this number of `partitions`."""
+
+    def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
+        self.backup, self.prefix, self.partitions = backup, prefix, partitions
+        self._folder = folder
+
+    def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
+        """Yield each partition with the states of its ordinary keys that have the prefix."""
+        return self._by_partition(self.backup.files, self._read_states)
+
+    def exact_rows(self) -> AsyncIterator[tuple[int, dict[bytes, ExactRow]]]:
+        """Yield each partition with all of its exact keys, whatever their prefix."""
+        return self._by_partition(self.backup.exact_files, self._read_exact)
+
+    def _read_states(self, partition: int) -> dict[bytes, bytes]:
+        columns = archive.read_file(self._folder, self.backup, partition)
+        rows = zip(columns.keys, columns.states, strict=True)
+        return {key: state or b"" for key, state in rows if key.startswith(self.prefix)}
+
+    def _read_exact(self, partition: int) -> dict[bytes, ExactRow]:
+        rows = archive.read_exact_file(self._folder, self.backup, partition)
+        return {row.key: row for row in rows}
+
+    async def _by_partition(
+        self, files: Collection[int], read: Callable[[int], dict[bytes, T]]
+    ) -> AsyncIterator[tuple[int, dict[bytes, T]]]:
+        # Both sides cut the same ring into equal parts, so each file is needed only for a while.
+        pending: dict[int, dict[bytes, T]] = {}
+        unread = sorted(files, reverse=True)
+        for partition in range(self.partitions):
+            end = (partition + 1) * self.backup.origin.partitions
+            while unread and unread[-1] * self.partitions < end:
+                try:
+                    rows = await asyncio.to_thread(read, unread.pop())
+                except StorageError as error:  # the file was damaged after it was verified
+                    raise self._unreadable(error) from error
+                for key, row in rows.items():
+                    pending.setdefault(partition_of(key, self.partitions), {})[key] = row
+            yield partition, pending.pop(partition, {})
+
+    def _unreadable(self, error: StorageError) -> BackupRefusedError:
+        return BackupRefusedError(
+            "the restore stopped partway because a file of the backup"
+            f" {self._folder.name}/{self.backup.name} cannot be read ({error}); restore again from"
+            " an intact copy"
+        )

@@ -1,0 +1,121 @@
+"""Decides what a restore writes to one ordinary key or shared value, and what it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+from dynamo_ray.admin.restore_report import Outcome
+from dynamo_ray.client.crdt import encoding
+from dynamo_ray.core.crdt import value as crdt
+from dynamo_ray.core.crdt.folding import fold
+from dynamo_ray.core.crdt.header import MAGIC, is_reservation, is_shared
+from dynamo_ray.core.crdt.restoring import reset
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.garbage import is_plain_value
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.restoring import live_versions, overwriting
+from dynamo_ray.core.versions.version import PAYLOAD_AT, State, Version, clock_of, decode
+from dynamo_ray.errors import WrongTypeError
+
+
+class Decision(NamedTuple):
+    outcome: Outcome
+    is_shared: bool
+    state: bytes
+    """What the key's owners must merge."""
+
+
+class _Contents(NamedTuple):
+    """What readers of a key see, whatever its history."""
+
+    versions: list[Version]
+    shared: crdt.Value | None
+
+    @property
+    def expiry_ms(self) -> int:
+        """When the last of the values expires, or 0 for never."""
+        expiries = [one.expiry_ms for one in self.versions if not is_reservation(one)]
+        return max(expiries) if expiries and all(expiries) else 0
+
+    @property
+    def identity(self) -> Hashable:
+        if self.shared is not None:
+            return frozenset(self.shared.entries()), self.expiry_ms
+        newest_first = ((one.payload, one.expiry_ms) for one in reversed(self.versions))
+        return tuple(dict.fromkeys(newest_first))
+
+
+def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
+    """Decide on a key whose state in the backup, `saved`, is merged with its state `held`."""
+    if held in (None, saved) and _is_plain(saved):
+        return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
+    wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
+    after = _contents(merge(held or saved, saved), now_ms)
+    if not wanted.versions:
+        is_deleted = before.versions and not after.versions
+        outcome = Outcome.DELETED if is_deleted else Outcome.WITHOUT_VALUE
+    elif after.identity == wanted.identity:
+        outcome = Outcome.PRESENT if before.identity == wanted.identity else Outcome.RESTORED
+    elif not after.versions:
+        outcome = Outcome.STAY_DELETED
+    else:
+        outcome = Outcome.KEEP_NEWER if after.identity == before.identity else Outcome.MERGED
+    return Decision(outcome, wanted.shared is not None, saved)
+
+
+def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_ms: int) -> Decision:
+    """Decide on a key that must get the values of `saved`. `writer` is the restore's writer id."""
+    if held == saved and _is_plain(saved):
+        return Decision(Outcome.PRESENT, False, saved)
+    both = merge(held or saved, saved)
+    wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
+    shared = wanted.shared is not None
+    if not wanted.versions:
+        if after := live_versions(both, now_ms):
+            return Decision(Outcome.ONLY_IN_CLUSTER, is_shared(after[0].payload), saved)
+        return merging(held, saved, now_ms)
+    is_present = before.identity == wanted.identity
+    if is_present and _contents(both, now_ms).identity == wanted.identity:
+        # It is written all the same, because an interrupted run may have reached only one owner.
+        return Decision(Outcome.PRESENT, shared, both)
+    # An absent key gets new dots too, because a node that is down may still have its tombstone.
+    versions, dot = wanted.versions, Dot(writer, 1)
+    if wanted.shared is not None:
+        entries = list(dict.fromkeys(wanted.shared.entries()))
+        seen = [one for one in (*before.versions, *versions) if _merged([one]) is not None]
+        state = State(decode(clock_of(both)).clock, tuple(seen))
+        current = fold(wanted.shared.kind, state, encoding.decode)
+        value, dot = reset(current, wanted.shared.kind, entries, writer)
+        payload = encoding.encode(value)
+        versions = [versions[-1]._replace(payload=payload, expiry_ms=wanted.expiry_ms)]
+    outcome = Outcome.OVERWRITTEN if before.versions else Outcome.RESTORED
+    written = overwriting(key, both, versions, dot, now_ms)
+    return Decision(Outcome.PRESENT if is_present else outcome, shared, written)
+
+
+def unsaved(held: bytes, now_ms: int) -> Decision | None:
+    """Decide on a key that the backup lacks. Return None if it has no value either."""
+    if _is_plain(held):
+        return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
+    live = live_versions(held, now_ms)
+    return Decision(Outcome.ONLY_IN_CLUSTER, is_shared(live[0].payload), held) if live else None
+
+
+def _is_plain(state: bytes) -> bool:
+    return is_plain_value(state) and not state.startswith(MAGIC, PAYLOAD_AT)
+
+
+def _contents(state: bytes | None, now_ms: int) -> _Contents:
+    versions = live_versions(state, now_ms)
+    return _Contents(versions, _merged(versions))
+
+
+def _merged(versions: Sequence[Version]) -> crdt.Value | None:
+    """Return the shared value in these versions, or None unless all of them hold a readable one."""
+    if not versions or not all(is_shared(one.payload) for one in versions):
+        return None
+    try:
+        return crdt.merge(encoding.decode(one.payload) for one in versions)
+    except WrongTypeError:
+        return None

@@ -1,0 +1,84 @@
+"""The blocking calls behind `Cluster.backup` and `Cluster.restore`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from dynamo_ray.admin import backup as backups
+from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+from dynamo_ray.admin.restore import restore as run_restore
+from dynamo_ray.cluster.arguments import wrong_type_text
+from dynamo_ray.cluster.connecting import Way, credentials_of, open_async
+from dynamo_ray.core.release import VERSION
+from dynamo_ray.errors import BackupNotFoundError, WrongTypeError
+
+T = TypeVar("T")
+_log = logging.getLogger("dynamo_ray.backup")
+
+
+def back_up(way: Way, token: str, uri: str | os.PathLike[str], exact: bool) -> str:
+    place = _uri_of("uri", uri)
+
+    async def create() -> backups.Backup:
+        client = await open_async(way, members_only=True)
+        try:
+            credentials = credentials_of(token)
+            return await backups.create(client.session, credentials, place, VERSION, _ignore, exact)
+        finally:
+            await client.close(0)
+
+    made = _run_interruptibly(create())
+    if made.exact_lost:
+        lost = len(made.exact_lost)
+        _log.warning("the backup lacks the exact keys of %d partitions, which are lost", lost)
+    return backups.backup_in(place, made.name)
+
+
+def restore(
+    cluster: ClusterInternals,
+    uri: str | os.PathLike[str],
+    overwrite: bool,
+    prefix: bytes,
+    dry_run: bool,
+) -> RestoreResult:
+    folder, backup = backups.opened(_uri_of("backup", uri))
+    done = _run_interruptibly(
+        run_restore(cluster, folder, backup, _ignore, dry_run, overwrite=overwrite, prefix=prefix)
+    )
+    if prefix and not done.selected:
+        raise BackupNotFoundError(
+            f"no key in {backup.name} begins with {prefix!r}, so nothing was restored; check the"
+            " prefix, or use another backup"
+        )
+    if done.not_restored and not dry_run:
+        _log.warning("%s", done.advice())
+    return done
+
+
+def _uri_of(argument: str, given: Any) -> str:
+    uri = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(uri, str) or not uri:
+        raise WrongTypeError(wrong_type_text(argument, given, "a path or a URI"))
+    return uri
+
+
+def _ignore(*progress: int) -> None:
+    pass
+
+
+def _run_interruptibly(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in a new thread, and cancel it if the caller gets a KeyboardInterrupt."""
+    with ThreadPoolExecutor(1) as thread:
+        runner = asyncio.Runner()
+        loop = thread.submit(runner.get_loop).result()
+        task = loop.create_task(work)
+        try:
+            return thread.submit(loop.run_until_complete, task).result()
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
+            thread.submit(runner.close).result()

@@ -1,0 +1,47 @@
+"""The state with which a restore overwrites a key.
+
+A backup's own versions cannot do that, because later writes have replaced them: every merge would
+drop them again. So their values get new dots, under a clock that covers everything that was read.
+Each copy of the key then loses its old versions as it would to a put, however it gets the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+
+from dynamo_ray.core.versions.clock import Clock, Dot, join, writer_id
+from dynamo_ray.core.versions.mint import PUT_ID_BYTES
+from dynamo_ray.core.versions.repeats import visible_state
+from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, decode, encode
+
+RESTORER = b"restored"  # in the place of a node's id
+
+
+def restorer_id(now_ms: int, random: bytes) -> bytes:
+    """Return the writer id for one run of a restore, given 8 random bytes."""
+    return writer_id(RESTORER, now_ms.to_bytes(6, "big") + random, 0)
+
+
+def live_versions(state: bytes | None, now_ms: int) -> list[Version]:
+    """Return the versions whose values a read at `now_ms` shows, oldest first."""
+    versions = decode(visible_state(state, now_ms)).versions if state else ()
+    return sorted((one for one in versions if one.kind == Kind.VALUE), key=lambda one: one.wall_ms)
+
+
+def overwriting(
+    key: bytes, replaced: bytes, versions: Sequence[Version], first: Dot, now_ms: int
+) -> bytes:
+    """Return a state with the values and expiries of `versions`, which replaces `replaced`.
+
+    The versions get the dots from `first` on. Its writer id must be new to the key.
+    """
+    # Wall times keep their order, so that `last_write_wins` chooses the same sibling as before.
+    shift_ms = now_ms - max(one.wall_ms for one in versions)
+    renewed = []
+    for counter, one in enumerate(versions, first.counter):
+        put_id = blake2b(b"%b%d:%b" % (first.writer, counter, key), digest_size=PUT_ID_BYTES)
+        dot, wall_ms = Dot(first.writer, counter), max(0, one.wall_ms + shift_ms)
+        renewed.append(one._replace(dot=dot, wall_ms=wall_ms, put_id=put_id.digest()))
+    own = Clock({first.writer: renewed[-1].dot.counter})
+    return encode(State(join(decode(clock_of(replaced)).clock, own), tuple(renewed)))

@@ -1,0 +1,48 @@
+"""A restore that overwrites takes a thread back as a whole, so that it can be continued."""
+
+import os
+
+import pytest
+
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.langgraph import DynamoRaySaver
+from tests.langgraph.harness import contents, leftovers, serving, step, stored_keys
+from tests.server.loopback import run
+from tests.server.test_overwrite import Site
+
+
+async def grow(saver, thread_id, steps):
+    """Add enough to a thread that it gets new pages and a large value."""
+    for number in range(steps):
+        await step(saver, thread_id, {"padding": os.urandom(3000).hex()}, number=number)
+    await step(saver, thread_id, large=os.urandom(100_000))
+
+
+@pytest.mark.parametrize("mistake", ["continue", "prune", "delete", "delete and continue"])
+def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake, tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, client):
+            saver, site = DynamoRaySaver(client), Site(cluster, client)
+            await grow(saver, "t", 8)
+            await step(saver, "other", number=1)
+            saved, keys = await contents(saver), await stored_keys(saver)
+            assert any(b"/page/" in key for key in keys) and any(b"/value/" in key for key in keys)
+            await site.back_up()
+            if "delete" in mistake:
+                await saver.adelete_thread("t")
+            if mistake == "prune":
+                await saver.aprune(["t"])
+            if "continue" in mistake:
+                await grow(saver, "t", 8)
+            await step(saver, "other", number=2)
+
+            with pytest.raises(BadRequestError, match="prefix 'langgraph/head/t'"):
+                await site.restore(overwrite=True, prefix=b"langgraph/data/")
+            await site.predicted(overwrite=True, prefix=b"langgraph/head/t")
+            assert await contents(saver) == saved and await stored_keys(saver) == keys
+            assert len(await contents(saver, "other")) == 2
+            await grow(saver, "t", 8)
+            continued = await contents(saver)
+            assert continued[9:] == saved and not await leftovers(saver)
+
+    run(story())
