@@ -22,6 +22,7 @@ from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
+from dynamo_ray.core.membership.replacement import crowded_by, machine_for_replacement
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
@@ -174,10 +175,10 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
             f" Ray label {MACHINE} answers; check that Ray is running on the machines"
             " (docs/machines.md)"
         )
-    for machine in present:
-        if replaced is not None and machine.name == replaced.machine:
-            return machine
-    return least_loaded(present, used, placement.charter.nodes_per_machine == CORES)
+    by_cores = placement.charter.nodes_per_machine == CORES
+    if replaced is None:
+        return least_loaded(present, used, by_cores)
+    return machine_for_replacement(placement.ring, replaced, present, by_cores)
 
 
 def join(
@@ -205,6 +206,7 @@ def replace(
 ) -> str:
     from dynamo_ray.actors import fleet
 
+    began = time.monotonic()
     plan = _plan(name, node_plans.replace_planner(old, site.member, forced), forced)
     (gone,) = plan.dead
     member = member_of(plan.after, site.member.name)
@@ -218,6 +220,8 @@ def replace(
 
     _wait_while(remaining, timeout_s)
     fleet.publish(name, observe(name)[0].view)  # so that every member knows the current nodes
+    if crowded_by(plan.before, member_of(plan.before, old), member):
+        settle(name, max(0.0, timeout_s - (time.monotonic() - began)), moved, forced)
     return member.name
 
 
@@ -350,8 +354,9 @@ class NodeChanges:
 
         The data is copied from the other owners, and `moved` is called with the progress. This
         cannot be undone: if the old node returns, it is ignored. Unless `force` is set, raises
-        BadRequestError if the old node is up, and UnsafeChangeError if fewer than W other copies
-        are live. Raises TimeoutError after `timeout_s`.
+        BadRequestError if the old node is up or no machine can keep its copies apart from the
+        others, and UnsafeChangeError if fewer than W other copies are live. Raises TimeoutError
+        after `timeout_s`.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         site = site_for(self.name, new, old=old)

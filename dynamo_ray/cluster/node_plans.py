@@ -12,8 +12,9 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
-from dynamo_ray.core.membership.machines import zone_from
+from dynamo_ray.core.membership.machines import MACHINE, zone_from
 from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
+from dynamo_ray.core.membership.replacement import possible_spread
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
@@ -98,9 +99,28 @@ def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
                 " remove it instead, or force the change (--force, or force=True)"
             )
         member = replace(new, weight=known.weight)
-        return _validated(lambda: plan(ring, replaced={old: member}))
+        change = _validated(lambda: plan(ring, replaced={old: member}))
+        if not forced:
+            _check_spread(change, known)
+        return change
 
     return planner
+
+
+def _check_spread(change: Plan, old: Member) -> None:
+    rings = change.before, change.after
+    before, after = (possible_spread(ring.members, ring.copies) for ring in rings)
+    if after.zones < before.zones:
+        shared, where = "in one zone", f"a machine in zone {old.zone!r}"
+    elif after.machines < before.machines:
+        shared, where = "on one machine", "another machine"
+    else:
+        return
+    raise BadRequestError(
+        f"replacing node {old.name!r} on the machines that are up would put two copies of a key"
+        f" {shared}; start Ray on {where} with the label {MACHINE} (docs/machines.md), or force the"
+        " change (--force, or force=True)"
+    )
 
 
 def check_safety(change: Plan, states: States, least: int, forced: bool) -> None:

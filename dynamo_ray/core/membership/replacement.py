@@ -1,0 +1,67 @@
+"""The choice of a machine for a node that replaces another, so that copies stay apart."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.ring import Member, Ring
+
+
+class Spread(NamedTuple):
+    """The numbers of different zones and machines that hold a partition's copies."""
+
+    zones: int
+    machines: int
+
+
+def possible_spread(members: Iterable[Member], copies: int) -> Spread:
+    """Return the spread that a balanced ring of these members gives every partition."""
+    zones, machines = _spread([member for member in members if member.weight > 0])
+    return Spread(min(zones, copies), min(machines, copies))
+
+
+def crowded_by(ring: Ring, old: Member, new: Member) -> int:
+    """Return how many partitions have fewer zones or machines once `new` has the slots of `old`."""
+    members = {member.node: member for member in ring.members}
+    count = 0
+    for owners, partitions in Counter(map(ring.owners, range(ring.partitions))).items():
+        if old.node in owners:
+            others = [members[node] for node in owners if node != old.node]
+            before, after = _spread([*others, old]), _spread([*others, new])
+            if after.zones < before.zones or after.machines < before.machines:
+                count += partitions
+    return count
+
+
+def machine_for_replacement(
+    ring: Ring, old: Member, machines: Sequence[Machine], by_cores: bool = False
+) -> Machine:
+    """Return the best of `machines` for the node that replaces `old`.
+
+    Most important is that the ring can still be spread over zones and machines. Next come the old
+    node's machine and zone, a place from which no slot has to move on, and a low load.
+    """
+    others = [member for member in ring.members if member.node != old.node]
+    load = Counter(member.machine for member in others)
+
+    def cost(machine: Machine) -> tuple[float, ...]:
+        new = replace(old, zone=machine.zone, machine=machine.name)
+        spread = possible_spread([*others, new], ring.copies)
+        return (
+            -spread.zones,
+            -spread.machines,
+            machine.name != old.machine,
+            machine.zone != old.zone,
+            crowded_by(ring, old, new) > 0,
+            load[machine.name] / (machine.cores if by_cores else 1),
+        )
+
+    return min(machines, key=cost)
+
+
+def _spread(members: Sequence[Member]) -> Spread:
+    return Spread(len({one.zone for one in members}), len({one.machine for one in members}))

@@ -1,0 +1,106 @@
+"""Tests that `replace_node` keeps a partition's copies apart when the old machine is gone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.actors import fleet, placement
+from dynamo_ray.cluster import node_changes
+from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import BadRequestError
+
+
+class Fake(NodeChanges):
+    """A cluster with a node on a machine in each of `zones`, whose slots move at once.
+
+    The machine of n1 is lost. `spare` has the zones of machines without a node.
+    """
+
+    name = "carts"
+
+    def __init__(self, patch, zones, spare=()) -> None:
+        machines = [Machine(f"m{i}", zone, "") for i, zone in enumerate([*zones, *spare], 1)]
+        members = tuple(
+            Member(bytes([i]) * 8, f"n{i}", machine.zone, 1.0, machine.name)
+            for i, machine in enumerate(machines[: len(zones)], 1)
+        )
+        self.known = placed(Charter(b"c" * 16, "carts", Settings(partitions=64), members), View())
+        self.moved = 0
+        patch.setattr(placement, "machines", lambda: machines[1:])
+        patch.setattr(placement, "do_on", lambda *_: [])
+        patch.setattr(node_changes, "observe", self._observe)
+        patch.setattr(node_changes, "doubted", lambda *_: 0)
+        patch.setattr(node_changes, "POLL_S", 0)
+        patch.setattr(fleet, "end", lambda *_: None)
+        patch.setattr(fleet, "join", self._join)
+        patch.setattr(fleet, "publish", self._publish)
+
+    def _observe(self, name):
+        up = {"state": "up", "data_dir": "/data/n"}
+        states = {one.name: up for one in self.known.ring.members if one.name != "n1"}
+        return self.known, Transfers(0, 0, 0, {}), states
+
+    def _join(self, name, member, folder, view) -> None:
+        record = MemberRecord(b"i" * 16, 1, member.node, NODE_ROLE, member.name, "h", 1)
+        self.new = replace(record, zone=member.zone, machine=member.machine)
+        self.known = self.known.learn(view.with_records([self.new]))
+
+    def _publish(self, name, view) -> None:
+        moves = self.known.learn(view).under_way
+        slots = {slot: Slot(one.generation + 1, one.receiver) for slot, one in moves.items()}
+        self.known = self.known.learn(View(slots=slots))
+        self.moved += len(moves)
+
+    def least(self, what: str) -> int:
+        """Return the lowest number of different zones or machines that any partition has."""
+        ring = self.known.ring
+        where = {one.node: getattr(one, what) for one in ring.members}
+        return min(len({where[node] for node in ring.owners(p)}) for p in range(ring.partitions))
+
+
+@pytest.mark.parametrize("zones", ["abcabc", "abc" * 4, "abcdabcd", "aabb", [""] * 4, [""] * 6])
+def test_copies_stay_apart_without_a_spare_machine(zones, monkeypatch) -> None:
+    cluster = Fake(monkeypatch, zones)
+    zones_before = cluster.least("zone")
+    cluster.replace_node("n1")
+    assert cluster.new.zone == zones[0]
+    assert cluster.least("machine") == 3 and cluster.least("zone") == zones_before
+
+
+@pytest.mark.parametrize(
+    ("zones", "spare", "chosen"),
+    [("abc", "ba", "m5"), ("abc", "bd", "m5"), ("abcabc", "ba", "m8"), ([""] * 3, [""], "m4")],
+)
+def test_suitable_spare_machine_takes_over_without_further_moves(
+    zones, spare, chosen, monkeypatch
+) -> None:
+    cluster = Fake(monkeypatch, zones, spare)
+    cluster.replace_node("n1")
+    assert cluster.new.machine == chosen and cluster.moved == 0
+
+
+@pytest.mark.parametrize(
+    ("zones", "spare", "words"),
+    [
+        ("abc", "b", "in one zone; start Ray on a machine in zone 'a'"),
+        ("abcbc", "", "in one zone; start Ray on a machine in zone 'a'"),
+        ([""] * 3, [], "on one machine; start Ray on another machine"),
+    ],
+)
+def test_replacement_that_cannot_keep_copies_apart_needs_force(
+    zones, spare, words, monkeypatch
+) -> None:
+    cluster = Fake(monkeypatch, zones, spare)
+    with pytest.raises(BadRequestError, match=words):
+        cluster.replace_node("n1")
+    assert not cluster.known.view.ends
+    cluster.replace_node("n1", force=True)
+    assert cluster.known.view.ends
