@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo_ray.core.exact.ballots import initial_lines, make_ballot
+from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_entrust
@@ -47,6 +48,7 @@ class Disk:
 
     def ask(self, number: int, content: bytes | None = None) -> bool:
         ballot = make_ballot(LINES, number, B)
+        content = content and Content(content).to_bytes()
         vote = Vote([b"k"], [0], [LINES], [ballot], [content], [b""], [b""])
         (voted,) = self.do(self.owner.on_request("p", vote, 0, 0))
         return voted.done[0]

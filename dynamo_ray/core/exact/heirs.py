@@ -29,6 +29,7 @@ from dynamo_ray.core.exact.ballots import (
 from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, decode_meta, encode_held
 from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Inherit, Inherited
 from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
@@ -149,7 +150,7 @@ class VoteRecovery:
         if heir is None or heir.open_requests.get(node) is not request:
             return []
         del heir.open_requests[node]
-        if not isinstance(reply, Inherited):
+        if not isinstance(reply, Inherited) or not is_valid_page(reply.registers, reply.memory):
             return []
         with_lines = self._acceptor.merge_lines(partition, reply.lines)
         if reply.lines or self._acceptor.memory(partition).lines != heir.lines:

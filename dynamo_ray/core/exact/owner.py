@@ -20,6 +20,7 @@ from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.sweep import ExactSweeper
+from dynamo_ray.core.exact.validity import CORRUPT, is_valid_content, is_valid_page
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
@@ -121,6 +122,9 @@ class ExactOwner:
             return self._route_local(
                 self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
             )
+        contents = message.contents if isinstance(message, Vote) else ()
+        if not all(one is None or is_valid_content(one) for one in contents):
+            return [Reply(to, CORRUPT)]
         if no_room is not None and isinstance(message, Vote):
             values = [decode_content(one or b"").value for one in message.contents]
             rows = zip(message.partitions, message.keys, values, strict=True)
@@ -137,6 +141,8 @@ class ExactOwner:
         return value is not None and (held is None or len(value) > len(held))
 
     def on_entrust(self, to: Any, page: Entrust, slot: int, generation: int) -> list[Out]:
+        if not is_valid_page(page.registers, page.memory):
+            return [Reply(to, CORRUPT)]
         effects = on_entrust(self.acceptor, to, page, slot, generation, self._copies)
         return self._route_local(effects)
 

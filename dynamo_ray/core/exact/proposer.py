@@ -35,6 +35,7 @@ MAX_PREPARED = 4096
 BACKOFF_MS = 2
 MAX_BACKOFF_MS = 200
 UNRESPONSIVE_MS = 100
+TIMED_OUT = "the key's owners did not complete the operation before its time-out"
 WITHOUT_VOTES = (
     "{} of the key's {} owners have lost their votes and must first recover them from the other"
     " owners; see `dynamo-ray status`"
@@ -400,7 +401,7 @@ class Proposer:
         for one in tuple(waiting):
             if one.request.expires_ms <= self.now_ms:
                 waiting.remove(one)
-                one.fail(Code.UNAVAILABLE, self.quorum, 0)
+                one.fail(Code.UNAVAILABLE, self.quorum, 0, TIMED_OUT)
                 self._answer(one, out)
 
     def _answer(self, one: PendingOperation, out: list[Effect]) -> None:

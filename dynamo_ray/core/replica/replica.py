@@ -55,6 +55,7 @@ from dynamo_ray.core.versions.version import (
     decode,
     decode_dot,
     dot_of,
+    is_canonical,
     put_ids_of,
     siblings,
 )
@@ -64,6 +65,11 @@ DELTA_THRESHOLD = 1024
 MAX_CORRECTIONS = 1_000  # limit on keys queued for `corrections`; anti-entropy repairs the rest
 NOT_READY = Refused(Code.NOT_READY, "the node cannot accept writes yet; try another node")
 TOO_LONG = Refused(Code.TOO_LONG, "the states are too large for one answer; request fewer keys")
+CORRUPT = Refused(
+    Code.BAD_REQUEST,
+    "a key's state is corrupt, so nothing was stored; check the sending node's files with"
+    " `dynamo-ray data verify`",
+)
 HINTS_FULL = Refused(Code.HINTS_FULL, "the node has reached its limit on hints; try another node")
 
 # The result of minting one key: the result code, the delta, and the context for the client.
@@ -134,6 +140,8 @@ class Replica:
 
     def on_merge(self, to: Any, message: Merge) -> list[Effect]:
         """Merge the states in `message` into this node's data, and reply to `to`."""
+        if not all(map(is_canonical, message.states)):
+            return [Reply(to, CORRUPT)]
         # The limits on the size and the siblings of a put do not apply to merges.
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]

@@ -1,0 +1,48 @@
+"""Checks of the registers and contents that a node receives, before it stores them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+
+from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, split_register
+from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, PUNCTUAL
+from dynamo_ray.core.exact.metadata import SLOT, decode_meta
+from dynamo_ray.core.messages.messages import Code, Refused
+
+CORRUPT = Refused(
+    Code.BAD_REQUEST,
+    "the data of an exact key is corrupt and was not stored; check the sending node's files with"
+    " `dynamo-ray data verify`",
+)
+
+
+def is_valid_content(content: bytes) -> bool:
+    if len(content) < HEAD.size:
+        return False
+    flags, *_, count = HEAD.unpack_from(content)
+    end: int = HEAD.size + count * ENTRY.size
+    if not flags:
+        return len(content) == end
+    return flags in (HAS_VALUE, HAS_VALUE | PUNCTUAL) and len(content) >= end
+
+
+def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
+    """Return whether registers and a partition's metadata are intact. None and b"" mean absent."""
+    try:
+        is_intact = all(one is None or _is_valid_register(one) for one in registers)
+        return is_intact and (not memory or _is_valid_meta(memory))
+    except struct.error:
+        return False
+
+
+def _is_valid_register(register: bytes) -> bool:
+    promised, accepted, content = split_register(register)
+    is_whole = encode_register(promised, accepted, content) == register
+    return is_whole and (is_valid_content(content) if accepted else not content)
+
+
+def _is_valid_meta(memory: bytes) -> bool:
+    meta = decode_meta(memory)
+    has_lines = bool(meta.lines) and not len(meta.lines) % LINE_BYTES
+    return has_lines and len(meta.held) in (0, SLOT.size + LINE_BYTES) and meta.to_bytes() == memory

@@ -1,0 +1,54 @@
+"""Tests that an owner stores no corrupt content or register from another node."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.core.exact.validity import is_valid_page
+from dynamo_ray.core.messages.exact import Kind, Vote
+from tests.exact.stage import Stage
+
+
+def truncate(source, target, message) -> bool:
+    """Cut short the contents and registers in a message, and let it pass."""
+    column = getattr(message, "contents" if isinstance(message, Vote) else "registers", [])
+    column[:] = [one and one[:-20] for one in column]
+    return False
+
+
+def accept(stage: Stage) -> int:
+    stage.put(0, b"new")
+    return 1
+
+
+def move(stage: Stage) -> int:
+    stage.move(0, to=3, by=0)
+    return 3
+
+
+def recovery(stage: Stage) -> int:
+    stage.lose_disk(1)
+    return 1
+
+
+@pytest.mark.parametrize("way", [accept, move, recovery])
+def test_corrupt_data_is_not_stored(way) -> None:
+    stage = Stage()
+    stage.put(0, b"value")
+    stage.go(10)
+    stage.holds = truncate
+    receiver = stage.nodes[way(stage)]
+    stage.go(1000)
+    stored = dict(receiver.owner.registers.maps[0])
+    stored.pop(b"", None)
+    assert all(one.endswith(b"value") for one in stored.values())
+
+
+def test_every_truncation_before_the_value_is_noticed() -> None:
+    stage = Stage()
+    stage.do(0, Kind.DELETE)
+    stored = stage.nodes[0].owner.registers.maps[0]
+    register, memory = stored[b"k"], stored[b""]
+    assert is_valid_page([register, None], memory)
+    assert not any(is_valid_page([register[:end]], b"") for end in range(len(register)))
+    assert not any(is_valid_page([], memory[:end]) for end in range(1, len(memory)))
