@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from . import render
-from .exits import Exit
+from .exits import Exit, UsageError
 from .options import JSON, option
 
 if TYPE_CHECKING:
@@ -20,11 +20,14 @@ if TYPE_CHECKING:
 def run(
     seed: Annotated[int, typer.Option(help="Random seed. The same seed gives the same run.")],
     as_json: bool = JSON,
+    workload: str = option("The clients: mixed, shared, waits or first_seen.", default="mixed"),
 ) -> None:
     """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
-    from dynamo_ray.sim.run import run_seed
+    from dynamo_ray.sim.runs import WORKLOADS, run_workload
 
-    result = run_seed(seed)
+    if workload not in WORKLOADS:
+        raise UsageError(f"there is no workload {workload!r}; choose from {', '.join(WORKLOADS)}")
+    result = run_workload(workload, seed)
     if as_json:
         render.show_json(_result_as_json(result))
     else:
@@ -50,7 +53,7 @@ def _result_as_json(result: Result) -> dict[str, Any]:
 
 
 def soak(
-    seeds: int = option("Number of simulations to run, one per seed.", default=1000, min=1),
+    seeds: int = option("Number of seeds. Each runs every workload.", default=1000, min=1),
     first: int = option("The first seed.", default=0),
     jobs: int = option("Number of parallel worker processes.", "--jobs", "-j", default=2, min=1),
     as_json: bool = JSON,

@@ -43,6 +43,7 @@ from dynamo_ray.virtual.world import World
 FAULTS_S_MAX = 120.0
 SETTLE_S_MAX = 30.0
 UPGRADE_S_MAX = 120.0
+MIXED = "mixed"  # the workload with ordinary keys, exact keys, prefix queries and Redis clients
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,7 @@ class Result:
     plan: Plan
     exact: ExactCounts = NO_COUNTS
     shared: SharedCounts = NO_CALLS
+    workload: str = MIXED
 
     @property
     def ok(self) -> bool:
@@ -81,7 +83,8 @@ class Result:
         lines += [f"  {text}" for text in self.wrong]
         if self.ladder:
             lines += ["", self.ladder]
-        lines += ["", f"repeat it with: dynamo-ray sim run --seed {self.seed}"]
+        option = "" if self.workload == MIXED else f" --workload {self.workload}"
+        lines += ["", f"repeat it with: dynamo-ray sim run --seed {self.seed}{option}"]
         return "\n".join(lines)
 
 

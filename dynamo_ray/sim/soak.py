@@ -1,8 +1,8 @@
 """Runs many simulator seeds in worker processes, and repeats some of them to check determinism.
 
-Each worker prints one line of JSON per seed. A repeated seed runs with a different PYTHONHASHSEED,
-so any dependence on set order changes the run's digest. This module does not read the system time.
-To get a rate in the report, pass a `clock` function to `soak`.
+Each worker prints one line of JSON per seed, for all its workloads. A repeated seed runs with a
+different PYTHONHASHSEED, so any dependence on set order changes the run's digest. This module does
+not read the system time. To get a rate in the report, pass a `clock` function to `soak`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from traceback import format_exc
 from typing import Any, NamedTuple
 
 from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts
-from dynamo_ray.sim.run import Result, run_seed
+from dynamo_ray.sim.run import Result
+from dynamo_ray.sim.runs import WORKLOADS, run_workload
 
 RERUN_EVERY = 20
 WORKER_CODE = "from dynamo_ray.sim.soak import work; work()"
@@ -80,8 +82,9 @@ def soak(
     on_progress: Callable[[Soak], None] | None = None,
     twice_every: int = RERUN_EVERY,
     clock: Callable[[], float] = lambda: 0.0,
+    workloads: Sequence[str] = tuple(WORKLOADS),
 ) -> Soak:
-    """Simulate the seeds in `jobs` processes, and return the totals.
+    """Simulate each seed with each workload in `jobs` processes, and return the totals.
 
     `on_progress` is called after each seed. Seeds that are multiples of `twice_every` run twice, to
     check determinism. `clock` returns the time in seconds, to measure the duration.
@@ -89,7 +92,7 @@ def soak(
     began, found = clock(), Soak()
     shares = [share for share in (seeds[i::jobs] for i in range(jobs)) if len(share)]
     digests: dict[int, str] = {}
-    for row in _rows(shares, 0, found):
+    for row in _rows(shares, workloads, 0, found):
         found.take(row)
         if twice_every and row["seed"] % twice_every == 0 and "digest" in row:
             digests[row["seed"]] = row["digest"]
@@ -99,7 +102,7 @@ def soak(
     found.repeated = len(digests)
     again = sorted(digests)
     shares = [share for share in (again[i::jobs] for i in range(jobs)) if share]
-    second = {row["seed"]: row.get("digest") for row in _rows(shares, 1, found)}
+    second = {row["seed"]: row.get("digest") for row in _rows(shares, workloads, 1, found)}
     found.differed = [seed for seed in again if second.get(seed) != digests[seed]]
     found.seconds = clock() - began
     return found
@@ -108,27 +111,32 @@ def soak(
 def work() -> None:
     gc.set_threshold(100_000)  # 7 % faster, and safe because a run needs little memory
     for seed in _parse_seeds(sys.argv[1]):
-        try:
-            row = _row(run_seed(seed))
-        except Exception:
-            row = {"report": f"seed {seed} raised an exception:\n{format_exc()}"}
-        print(json.dumps({"seed": seed} | row), flush=True)
+        results, errors = [], []
+        for workload in sys.argv[2:]:
+            try:
+                results.append(run_workload(workload, seed))
+            except Exception:
+                errors.append(f"seed {seed} ({workload}) raised an exception:\n{format_exc()}")
+        reports = [*errors, *(result.report() for result in results if not result.ok)]
+        row = {"seed": seed, "report": "\n".join(reports)}
+        print(json.dumps(row if errors else row | _totals(results)), flush=True)
 
 
-def _row(result: Result) -> dict[str, Any]:
+def _totals(results: Sequence[Result]) -> dict[str, Any]:
     return {
-        "digest": result.digest,
-        "events": result.events,
-        "writes": result.writes,
-        "acknowledged": result.acknowledged,
-        "exact": result.exact,
-        "virtual_seconds": result.virtual_seconds,
-        "report": "" if result.ok else result.report(),
+        "digest": " ".join(result.digest for result in results),
+        "events": sum(result.events for result in results),
+        "writes": sum(result.writes for result in results),
+        "acknowledged": sum(result.acknowledged for result in results),
+        "exact": reduce(ExactCounts.plus, (result.exact for result in results), NO_COUNTS),
+        "virtual_seconds": sum(result.virtual_seconds for result in results),
     }
 
 
-def _rows(shares: Sequence[Sequence[int]], hash_seed: int, found: Soak) -> Iterator[dict[str, Any]]:
-    workers = [_worker(share, hash_seed) for share in shares]
+def _rows(
+    shares: Sequence[Sequence[int]], workloads: Sequence[str], hash_seed: int, found: Soak
+) -> Iterator[dict[str, Any]]:
+    workers = [_worker(share, workloads, hash_seed) for share in shares]
     try:
         with selectors.DefaultSelector() as selector:
             for worker in workers:
@@ -150,10 +158,12 @@ def _rows(shares: Sequence[Sequence[int]], hash_seed: int, found: Soak) -> Itera
                 worker.stdout.close()
 
 
-def _worker(share: Sequence[int], hash_seed: int) -> subprocess.Popen[bytes]:
+def _worker(
+    share: Sequence[int], workloads: Sequence[str], hash_seed: int
+) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    command = [sys.executable, "-c", WORKER_CODE, _format_seeds(share)]
+    command = [sys.executable, "-c", WORKER_CODE, _format_seeds(share), *workloads]
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, bufsize=0)
 
 

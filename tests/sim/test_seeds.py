@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import sys
@@ -20,10 +21,12 @@ from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.version import siblings
 from dynamo_ray.native import module
 from dynamo_ray.sim import soak as soaking
+from dynamo_ray.sim.checkers import Verdict
 from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.faults import Fault, draw_tape
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
+from dynamo_ray.sim.runs import WORKLOADS
 from dynamo_ray.sim.soak import soak
 from dynamo_ray.sim.witness import Witness
 
@@ -34,7 +37,7 @@ def test_every_seed_keeps_every_rule(seeds: range) -> None:
 
     These checks share one test because they use the same runs, which are the slowest of the suite.
     """
-    soaked = soak(seeds, jobs=2)
+    soaked = soak(seeds, jobs=2, workloads=["mixed"])
     assert not soaked.failed, soaked.report()
     assert not soaked.deaths, soaked.report()
     assert soaked.differed == [], soaked.report()
@@ -122,19 +125,35 @@ def test_an_error_in_a_client_fails_its_seed(monkeypatch) -> None:
 
 
 def test_an_error_in_the_simulator_fails_its_seed_and_no_other(monkeypatch, capsys) -> None:
-    def run(seed):
+    def run(workload, seed):
         if seed == 7:
             raise KeyError("broken engine")
         return run_seed(seed)
 
-    monkeypatch.setattr(soaking, "run_seed", run)
-    monkeypatch.setattr(sys, "argv", ["", "7:9:1"])
+    monkeypatch.setattr(soaking, "run_workload", run)
+    monkeypatch.setattr(sys, "argv", ["", "7:9:1", "mixed"])
     soaking.work()
     found = soaking.Soak()
     for line in capsys.readouterr().out.splitlines():
         found.take(json.loads(line))
     assert found.seeds == 2 and [seed for seed, _ in found.failed] == [7]
     assert "KeyError: 'broken engine'" in found.report()
+
+
+def test_soak_runs_every_workload_and_names_the_one_that_fails(monkeypatch, capsys) -> None:
+    passed = run_seed(1, Plan(clients=1, operations=1), ())
+    failed = replace(passed, verdicts=(Verdict("rule", ("broken",)),))
+    assert {"mixed", "shared", "waits"} <= set(
+        inspect.signature(soak).parameters["workloads"].default
+    )
+    for workload in WORKLOADS:
+        monkeypatch.setitem(WORKLOADS, workload, lambda seed: passed)
+    monkeypatch.setitem(WORKLOADS, "waits", lambda seed: failed)
+    monkeypatch.setattr(sys, "argv", ["", "1", *WORKLOADS])
+    soaking.work()
+    row = json.loads(capsys.readouterr().out)
+    assert row["events"] == len(WORKLOADS) * passed.events
+    assert row["report"].endswith("sim run --seed 1 --workload waits")
 
 
 def test_run_renders_a_sequence_diagram() -> None:

@@ -1,0 +1,19 @@
+"""The simulator's workloads by name. Each runs one seed's cluster and faults with its clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from dynamo_ray.sim.run import MIXED, Result, run_seed, run_shared_seed
+from dynamo_ray.sim.waits import run_waiting
+
+WORKLOADS: Mapping[str, Callable[[int], Result]] = {
+    MIXED: run_seed,
+    "shared": run_shared_seed,
+    "waits": run_waiting,
+}
+
+
+def run_workload(workload: str, seed: int) -> Result:
+    return replace(WORKLOADS[workload](seed), workload=workload)
