@@ -34,13 +34,14 @@ def test_soak_with_failed_seed_exits_1_and_names_it(
 
 
 def test_failed_simulation_run_exits_1(dr: Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    from dynamo_ray.sim import run as running
+    from dynamo_ray.sim import runs
 
     failed = SimpleNamespace(ok=False, report=lambda: "seed 5: FAILED")
-    monkeypatch.setattr(running, "run_seed", lambda seed: failed)
+    monkeypatch.setattr(runs, "run_workload", lambda workload, seed: failed)
     done = dr("sim", "run", "--seed", "5")
     assert (done.code, done.out) == (1, b"seed 5: FAILED\n")
 
 
 def test_simulation_run_without_seed_exits_2(dr: Command) -> None:
     assert dr("sim", "run").code == 2
+    assert dr("sim", "run", "--seed", "1", "--workload", "other").code == 2

@@ -37,6 +37,7 @@ from dynamo_ray.core.messages.upkeep import (
     Offer,
     Offered,
     Reap,
+    Seal,
     Sealed,
 )
 from dynamo_ray.core.node import node, write_admission
@@ -49,6 +50,7 @@ from dynamo_ray.core.repair import (
     reap,
     rebuild,
     receive,
+    release,
     rounds,
     sync,
     takeover,
@@ -400,6 +402,13 @@ def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
         Fault("power", "n2", for_us=1 * MS, after=at),
         *cuts,
     ]
+
+
+def receiver_is_replaced_after_the_seal(roles: Roles) -> list[Fault]:
+    """Replace the receiver while the giver publishes it, and keep the news from the giver."""
+    at = ("n1", "Sealed", 1)
+    faults = [Fault("replace", "n2", after=at), Fault("split", "n1", for_us=1500 * MS, after=at)]
+    return [*sole_owner_moves_its_slot_and_leaves(roles), *faults]
 
 
 def giver_loses_power_after_a_move(roles: Roles) -> list[Fault]:
@@ -945,6 +954,14 @@ def sealed_before_the_fsync(patch: Patch) -> None:
         return [Reply(grant.to, Sealed())]
 
     patch.setattr(receive.Receiver, "on_granted", granted)
+    unowned_copies_dropped(patch)  # otherwise the giver would send its copy again
+
+
+def confirmation_not_awaited(patch: Patch) -> None:
+    def on_published(self: release.Release, receiver: bytes, seal: Seal) -> None:
+        self._replica.handed_over[seal.partition] = receiver
+
+    patch.setattr(release.Release, "on_published", on_published)
 
 
 def unowned_copies_dropped(patch: Patch) -> None:
@@ -1596,6 +1613,14 @@ GUARDS = (
             "nothing_lost",
             "no_breach",
         ),
+    ),
+    Guard(
+        "sealed-handover",
+        "a giver keeps its copy until the receiver confirms that it has taken over",
+        confirmation_not_awaited,
+        replace(MOVING, newcomers=2),
+        receiver_is_replaced_after_the_seal,
+        ("nothing_lost",),
     ),
     Guard(
         "sealed-handover",
