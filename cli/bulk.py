@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import sys
 import time
@@ -20,6 +19,7 @@ import typer
 from . import exact as exactly
 from . import prefixes, render
 from .distinct import DuplicateCounter
+from .escaping import json_text
 from .exits import CommandError, Exit, UsageError, exit_status_of
 from .options import EXACT, IF_ABSENT, JSON, TTL, Quorum, Target, W, flag, key_bytes, option
 from .reach import Connection, connected
@@ -306,7 +306,7 @@ class NdJsonSink:
 
     def _line(self, row: dict[str, Any]) -> None:
         # Always UTF-8, whatever the terminal's encoding: `load` reads the file back.
-        self._file.write(json.dumps(row, ensure_ascii=False).encode() + b"\n")
+        self._file.write(json_text(row).encode() + b"\n")
 
 
 async def dump(

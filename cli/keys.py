@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -89,7 +88,7 @@ async def get(
     key: str | None = ONE_KEY,
     exact: bool = EXACT,
 ) -> None:
-    """Print the value of KEY, byte for byte.
+    """Print the value of KEY, byte for byte; in a terminal, control characters are escaped.
 
     A shared set, dict or flag is printed as one line of JSON. If the key has several concurrent
     values, lists them on stderr and exits with code 6. With --prefix, prints one line per matching
@@ -131,7 +130,7 @@ async def get(
             raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
         values = [found.value] if is_exact else shared.distinct_texts(siblings)
         if len(values) == 1 and not (output.as_json or reading.every):
-            _write_raw(values[0] + b"\n" if siblings and siblings[0].type_name else values[0])
+            render.show_value(values[0] + b"\n" if siblings and siblings[0].type_name else values[0])
         elif len(values) > 1 and not reading.every:
             _list_values(key, siblings)
 
@@ -147,14 +146,6 @@ def _list_values(key: str, siblings: list[shared.Shown]) -> NoReturn:
         message += f", or replace them with `put{force} --context`, using the context from"
         message += " `get --json`"
     raise CommandError(Exit.CONFLICT, message)
-
-
-def _write_raw(value: bytes) -> None:
-    sys.stdout.flush()
-    sys.stdout.buffer.write(value)
-    if sys.stdout.isatty() and not value.endswith(b"\n"):
-        sys.stdout.buffer.write(b"\n")
-    sys.stdout.buffer.flush()
 
 
 async def put(

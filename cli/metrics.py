@@ -10,6 +10,7 @@ from importlib import resources
 from typing import TYPE_CHECKING
 
 from . import render
+from .escaping import escaped
 from .exits import UsageError
 from .options import Target, flag, option
 from .reach import connect_args, connected
@@ -90,7 +91,7 @@ async def _print(target: Target) -> None:
     async with connected(target, members_only=True) as connection:
         collector = Collector(connection.client.session, connection.credentials)
         try:
-            print(render_metrics(await collector.poll(TIMEOUT_S)), end="")
+            print(escaped(render_metrics(await collector.poll(TIMEOUT_S))), end="")
         finally:
             collector.close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import logging
 import os
 import shutil
@@ -14,6 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self, TextIO
+
+from .escaping import escaped, json_text
 
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -32,13 +33,17 @@ def uses_colour(stream: TextIO) -> bool:
 
 
 def styled(text: str, style: str, stream: TextIO | None = None) -> str:
-    return f"\x1b[{STYLES[style]}m{text}\x1b[0m" if uses_colour(stream or sys.stdout) else text
+    """Return `text` ready for `stream`: escaped, and in `style` if the stream uses colours."""
+    stream = stream or sys.stdout
+    if stream is sys.stderr or stream.isatty():
+        text = text.encode(errors="backslashreplace").decode()  # a file's name may not be text
+    text = escaped(text)
+    return f"\x1b[{STYLES[style]}m{text}\x1b[0m" if style and uses_colour(stream) else text
 
 
 def log(text: str = "", style: str = "") -> None:
     Progress.clear()
-    shown = text.encode(errors="backslashreplace").decode()  # a file's name may not be valid text
-    print(styled(shown, style, sys.stderr) if style else shown, file=sys.stderr, flush=True)
+    print(styled(text, style, sys.stderr), file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -60,7 +65,25 @@ def print_logs(logger_name: str) -> Iterator[None]:
 
 
 def show(text: str = "", style: str = "") -> None:
-    print(styled(text, style) if style else text)
+    show_parts((text, style))
+
+
+def show_parts(*parts: tuple[str, str]) -> None:
+    """Print one line that consists of several texts, each with its style."""
+    print("".join(styled(text, style) for text, style in parts))
+
+
+def show_value(value: bytes) -> None:
+    """Print a stored value: byte for byte, except that a terminal gets it as escaped text."""
+    if not sys.stdout.isatty():
+        sys.stdout.flush()
+        sys.stdout.buffer.write(value)
+        sys.stdout.buffer.flush()
+        return
+    text = escaped(value.decode(errors="backslashreplace"))
+    print(text, end="" if text.endswith("\n") else "\n", flush=True)
+    if text.encode() != value:
+        log("note: unprintable bytes are escaped; redirect the output to get the exact value", "dim")
 
 
 def warn(text: str) -> None:
@@ -68,7 +91,7 @@ def warn(text: str) -> None:
 
 
 def show_json(value: Any, *, pretty: bool = True) -> None:
-    print(json.dumps(value, indent=1 if pretty else None, ensure_ascii=False, default=str))
+    show(json_text(value, 1 if pretty else None))
 
 
 def table(
@@ -109,7 +132,7 @@ def show_table(
 def _aligned(
     heads: Sequence[str], rows: Sequence[Sequence[str]], right: frozenset[int], shown: list[int]
 ) -> list[str]:
-    every = [heads, *rows]
+    every = [[escaped(cell) for cell in row] for row in (heads, *rows)]
     widths = {column: max(len(row[column]) for row in every) for column in shown}
     return [
         "  ".join(
@@ -217,7 +240,7 @@ class Progress:
             filled = round(share * self._cells)
             line += styled("━" * filled, "green", sys.stderr) + "─" * (self._cells - filled)
             width -= self._cells
-        sys.stderr.write(f"\r\x1b[K{line}{text[: max(0, width)]}")
+        sys.stderr.write(f"\r\x1b[K{line}{escaped(text)[: max(0, width)]}")
         sys.stderr.flush()
         Progress._drawn = True
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo_ray.watch.formatting import duration, pluralize, size
 
+from .escaping import escaped
+
 if TYPE_CHECKING:
     from rich.text import Text
 
@@ -164,7 +166,8 @@ def render_screen(
     found = found[: int(min(height, len(found)))]
     if ascii_only:
         found = [[(text.translate(ASCII), style) for text, style in line] for line in found]
-    shown = [Text.assemble(*line, no_wrap=True, end="") for line in found]
+    safe = ([(escaped(text), style) for text, style in line] for line in found)
+    shown = [Text.assemble(*line, no_wrap=True, end="") for line in safe]
     for text in shown:
         text.truncate(width, overflow="crop" if ascii_only else "ellipsis")
         text.rstrip()

@@ -8,6 +8,7 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import render
+from .escaping import json_text
 from .exits import CommandError, Exit
 from .options import key_bytes
 
@@ -33,7 +34,7 @@ class Shown(NamedTuple):
         """A shared value's contents as one line of JSON, or any other value byte for byte."""
         if not self.type_name:
             return self.sibling.value
-        return json.dumps(self.contents, ensure_ascii=False).encode()
+        return json_text(self.contents).encode()
 
     def as_json(self) -> dict[str, Any]:
         fields = {**render.as_text(self.sibling.value), "wall_ms": self.sibling.wall_ms}

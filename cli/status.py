@@ -104,12 +104,11 @@ async def _lost_head(known: Status) -> str:
 
 
 def _show_status(known: Status, copies: dict[int, int]) -> None:
-    health = (
-        render.styled("HEALTHY", "green") if known.healthy else render.styled("DEGRADED", "red")
-    )
-    render.show(
-        f"{render.styled(known.name, 'bold')}   N={known.n} R={known.r} W={known.w}   "
-        f"{known.partitions} partitions   {known.durability}{_encrypted(known)}   {health}"
+    render.show_parts(
+        (known.name, "bold"),
+        (f"   N={known.n} R={known.r} W={known.w}   {known.partitions} partitions", ""),
+        (f"   {known.durability}{_encrypted(known)}   ", ""),
+        ("HEALTHY", "green") if known.healthy else ("DEGRADED", "red"),
     )
     head, *lines = _table(known.nodes)
     render.show(head, "dim")
