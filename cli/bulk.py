@@ -33,14 +33,19 @@ if TYPE_CHECKING:
     from .inputs import Source
 
 MAX_LISTED = 20
+MAX_WHERE = 300  # characters; the path of a part file is long, and its line number comes last
 BATCH_KEYS = 100
+KEY = option(
+    "The column, field or path (user.id) that holds the key; by default `key`. Repeat the option "
+    "to join several with colons.",
+    metavar="COLUMN",
+    empty=True,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    key: str | None = option(
-        "The column or field that holds the key; by default `key`.", metavar="COLUMN", empty=True
-    )
+    key: list[str] | None = KEY
     value: str | None = option(
         "The column that holds the value. By default the whole row is stored as JSON.",
         metavar="COLUMN",
@@ -86,7 +91,7 @@ async def load(
         typer.Argument(
             metavar="PATH",
             help="A folder, or a .ndjson, .json, .csv, .tsv or .parquet file, optionally "
-            "gzipped. Use - for standard input.",
+            "compressed. Use - for standard input.",
         ),
     ],
     target: Target,
@@ -98,9 +103,10 @@ async def load(
 ) -> None:
     """Load every file of a folder, or every row of a file, into the cluster.
 
-    A file's key is its path relative to the folder. Unreadable or oversized rows are skipped and
-    listed at the end, with exit code 1. Files written by `dump` need no --key or --value. If no
-    write succeeds for 20 s, the load stops and prints how to resume.
+    A file's key is its path relative to the folder. With --key, a folder is read as one table of
+    part files instead. Unreadable or oversized rows are skipped and listed at the end, with exit
+    code 1. Files written by `dump` need no --key or --value. If no write succeeds for 20 s, the
+    load stops and prints how to resume.
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
     exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others)
@@ -161,7 +167,10 @@ def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Sour
     limits = connection.client.session.settings.limits
     bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
     form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
-    columns = Columns(_column_name(rows.key), _column_name(rows.value), exact=exact)
+    keys = tuple(filter(None, map(_column_name, rows.key or ())))
+    columns = Columns(
+        next(iter(keys), None), _column_name(rows.value), exact=exact, more_keys=keys[1:]
+    )
     return open_source(path, form, columns, bounds)
 
 
@@ -249,9 +258,8 @@ def _report(
         return
     render.log(f"not loaded: {tally.refused:,}", "yellow")
     for refusal in tally.refusals[:MAX_LISTED]:
-        render.log(
-            f"  {render.preview(refusal.where.encode(errors='surrogateescape'))}: {refusal.why}"
-        )
+        where = render.preview(refusal.where.encode(errors="surrogateescape"), MAX_WHERE)
+        render.log(f"  {where}: {refusal.why}")
     if tally.refused > MAX_LISTED:
         render.log(f"  … and {tally.refused - MAX_LISTED:,} more (--json lists up to 1,000)")
 

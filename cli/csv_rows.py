@@ -9,16 +9,18 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import NamedTuple
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from .exits import CommandError, UsageError
 from .inputs import TextSource
-from .items import NAMELESS, Columns, Converter, SizeLimits
-from .text_files import BYTE_ORDER_MARK, READ_ERRORS, RowTooLongError, TextReader, empty_input_error
+from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, RowTooLongError, TextReader
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 NAMED_DELIMITERS = {"tab": "\t", "\\t": "\t"}
@@ -30,6 +32,11 @@ SECOND_HEADER = (
 )
 QUOTE_ADVICE = 'write each quote within a cell twice, as in "5"" pipe"'
 ESCAPED = f"a quote is escaped by a backslash; {QUOTE_ADVICE} (in Spark: option('escape', '\"'))"
+NO_HEADER = "; if that is a row, export with a header (in Spark: option('header', True))"
+BACKSLASHES = (
+    "rows with doubled backslashes in quotes, stored as they are; Spark doubles them unless it "
+    "exports with option('escape', '\"')"
+)
 NOT_DOUBLED = f"unexpected text after a cell's closing quote; {QUOTE_ADVICE}"
 NEVER_CLOSED = "a quote opens in this row that is never closed"
 LONE_RETURN = (
@@ -55,6 +62,7 @@ class RowReader:
     ) -> None:
         self.first = self.last = skipped
         self.fault = ""
+        self.has_quoted_backslashes = False  # whether the row has two within a quoted cell
         self.dialect = delimiter, is_spaced = dialect
         self._text = text
         self._row: list[str] = []  # the lines of the current row
@@ -81,7 +89,7 @@ class RowReader:
     def __next__(self) -> list[str]:
         self._text.begin_row()
         self._row.clear()
-        self.first, self.fault = self.last + 1, ""
+        self.first, self.fault, self.has_quoted_backslashes = self.last + 1, "", False
         limit = self._text.max_line
         try:
             cells = next(self._csv)
@@ -89,6 +97,7 @@ class RowReader:
             if len(row) <= limit or max(map(len, self._row)) <= limit:
                 if '"' in row:
                     self.fault = self._quote_fault(row)
+                    self.has_quoted_backslashes = "\\\\" in "".join(row.split('"')[1::2])
                 return cells
         except csv.Error as error:
             is_lone = str(error).startswith("new-line character")
@@ -136,6 +145,12 @@ class CsvSource(TextSource):
         usual: str,
     ) -> None:
         super().__init__(text, columns, bounds)
+        self.header: list[str] = []
+        # In a table of text, a partition column is text, too.
+        partition = {
+            name: one if one is None else str(one) for name, one in columns.partition.items()
+        }
+        self._columns = replace(columns, partition=partition)
         self._default_delimiter = usual
         self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
         self._converter = Converter(columns, bounds, self.notes, text.undecodable, text.keeps_bytes)
@@ -160,6 +175,8 @@ class CsvSource(TextSource):
                 elif any(cells) and (len(cells) > 1 or cells[0].strip() or len(heads) == 1):
                     if cells == reader.header and len(cells) > 1:
                         self.notes[SECOND_HEADER] += 1
+                    if reader.has_quoted_backslashes and self._is_from_spark():
+                        self.notes[BACKSLASHES] += 1
                     yield self._item(f"line {reader.last}", heads, cells)
         except READ_ERRORS as error:
             line = reader.last + 1 if reader else 1
@@ -193,7 +210,7 @@ class CsvSource(TextSource):
             self._text.begin_row()
             first, skipped = next(lines, ""), skipped + 1
         if not first:
-            raise empty_input_error(self._text.opened.name)
+            raise EmptyInputError(self._text.opened.name)
         buffered = [first]  # buffered, to be parsed again with each candidate dialect
 
         def again(at: int = 0) -> Iterator[str]:
@@ -206,12 +223,16 @@ class CsvSource(TextSource):
         if not self._has_columns(reader):
             self._search(again, reader.last, skipped)
         columns, heads, dialect = self._columns, reader.header, reader.dialect
-        found = columns.resolve(heads)
+        self.header = heads
+        try:
+            found = columns.resolve(heads)
+        except UnknownColumnError as error:
+            raise UsageError(f"{error}{NO_HEADER * self._is_from_spark()}") from error
         if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
             raise self._header_error(fault)
         is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
-        others = {found.key, found.value} - {columns.key, columns.value}
+        others = {*found.keys, found.value} - {*columns.keys, columns.value}
         is_padded = any(name != name.strip() for name in others if name)
         if is_padded and is_spaced:
             dialect = dialect._replace(is_spaced=True)
@@ -227,6 +248,9 @@ class CsvSource(TextSource):
         columns.check_unique(heads)
         self._converter.columns = columns.resolve(heads)
         return reader, heads
+
+    def _is_from_spark(self) -> bool:
+        return Path(self._text.opened.name).name.startswith("part-")
 
     def _header_error(self, fault: str) -> UsageError:
         name = self._text.opened.name

@@ -16,23 +16,24 @@ from pathlib import Path
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
-from .exits import UsageError
+from .compression import plain_extension
+from .exits import CommandError, UsageError
+from .hive_partitions import columns_above
 from .items import DECOMPOSED, Columns, SizeLimits, is_decomposed
 from .text_files import (
     PARQUET,
     STANDARD_INPUT,
+    EmptyInputError,
     InputFile,
     TextReader,
     check_encoding,
     check_text,
-    empty_input_error,
 )
 
 FORMATS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
 FORMATS |= {"parquet": "parquet"}
-# A folder of such files is probably a Spark table, and the user wants its rows, not whole files.
-TABLES = (".parquet", ".csv", ".tsv", ".ndjson", ".jsonl")
-STORED_WHOLE = "files with rows, stored whole; `load` takes the rows of one file at a time"
+ROWS_INSTEAD = "to load the rows of a folder's files, pass --key"
+STORED_WHOLE = f"files that may hold rows, stored whole; {ROWS_INSTEAD}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +74,15 @@ class TextSource(Source):
         Error messages suggest it as a fix. `options` are extra command-line options for `load`.
         """
         text, columns = self._text, self._columns
-        steps = ["gzip -dc"] * text.opened.is_gzip
+        packed = text.opened.compression
+        steps = [packed.command or "hadoop fs -text"] if packed else []
         if not text.encoding.startswith("utf-8"):
             name = text.encoding.replace("-le", "le").replace("-be", "be")
             steps.append(f"iconv -f {name} -t utf-8")
         first, *more = [*steps, command]
         prefix = self._bounds.prefix.decode(errors="surrogateescape")
-        original = {"--key": columns.key, "--value": columns.value, "--prefix": prefix}
+        key = columns.key and ",".join(columns.keys)
+        original = {"--key": key, "--value": columns.value, "--prefix": prefix}
         arguments = [
             f" {name} {shlex.quote(value)}"
             for name, value in {**options, **original, **options}.items()
@@ -95,23 +98,46 @@ def open_source(
     form = form or InputFormat()
     if form.encoding is not None:
         check_encoding(form.encoding)
-    if path != STANDARD_INPUT:
-        if not path.exists():
-            raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
-        if path.is_dir():
-            if columns != Columns() or form != InputFormat():
-                raise UsageError(
-                    f"{path} is a folder, but --key, --value, --format, --encoding and --delimiter "
-                    "apply only to a single file; omit them, or load its files one by one"
-                )
-            return FolderSource(path, bounds)
     if form.name is not None and form.name.lower() not in FORMATS:
         raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
-    kind = FORMATS.get((form.name or _extension(path)).lower())
+    if path == STANDARD_INPUT:
+        return open_file(path, form, columns, bounds)
+    if not path.exists():
+        raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
+    folder = Path(os.path.abspath(path))
+    if not path.is_dir():
+        source, folder = open_file(path, form, columns, bounds), folder.parent
+    elif columns == Columns() and form == InputFormat():
+        return FolderSource(path, bounds)
+    else:
+        from .part_files import PartsSource
+
+        source = PartsSource(path, form, columns, bounds)
+    if columns.value is None and (above := columns_above(folder)):
+        table = folder.parents[len(above) - 1]
+        left_out = f"partition columns in the path are not added ({', '.join(above)})"
+        source.notes[f"{left_out}; to get them, load {table} with --key"] = 0
+    return source
+
+
+def open_file(path: Path, form: InputFormat, columns: Columns, bounds: SizeLimits) -> Source:
     opened = InputFile(path)
+    try:
+        return _source_of(
+            opened, (form.name or plain_extension(path)).lower(), form, columns, bounds
+        )
+    except CommandError:
+        if path != STANDARD_INPUT:
+            opened.close()
+        raise
+
+
+def _source_of(
+    opened: InputFile, name: str, form: InputFormat, columns: Columns, bounds: SizeLimits
+) -> Source:
     if not opened.head:
-        raise empty_input_error(opened.name)
-    kind = kind or _detect_format(opened.head)
+        raise EmptyInputError(opened.name)
+    kind = FORMATS.get(name) or _detect_format(opened.head)
     if not kind:
         check_text(opened)
         raise UsageError(
@@ -132,10 +158,6 @@ def open_source(
     return CsvSource(text, columns, bounds, form.delimiter, "\t" if kind == "tsv" else ",")
 
 
-def _extension(path: Path) -> str:
-    return (path.with_suffix("") if path.suffix.lower() == ".gz" else path).suffix.lstrip(".")
-
-
 def _detect_format(head: bytes) -> str | None:
     if head.startswith(PARQUET):
         return "parquet"
@@ -146,20 +168,21 @@ class FolderSource(Source):
     def __init__(
         self, folder: Path, bounds: SizeLimits, skip: frozenset[str] = frozenset()
     ) -> None:
-        lengths = [length for _, _, length, _ in _walk(folder, skip)]
+        lengths = [length for _, _, length, _ in walk(folder, skip)]
         if not lengths:
-            raise empty_input_error(str(folder))
+            raise EmptyInputError(str(folder))
         super().__init__(sum(lengths))
         self._folder, self._bounds, self._skip = folder, bounds, skip
 
     def __iter__(self) -> Iterator[Item | Refusal]:
-        for path, key, length, why in _walk(self._folder, self._skip):
+        for path, key, length, why in walk(self._folder, self._skip):
             yield self._read_file(path, key, length, why)
             self._done += length
 
     def _read_file(self, path: str, key: bytes, length: int, why: str) -> Item | Refusal:
         where = os.fsdecode(key)
-        why = why or self._bounds.problem(key, length)
+        if not why and (why := self._bounds.problem(key, length)):
+            why += f"; {ROWS_INSTEAD}" * (plain_extension(Path(path)) in FORMATS)
         if why:
             return Refusal(where, why)
         try:
@@ -170,14 +193,14 @@ class FolderSource(Source):
             return Refusal(where, error.strerror or str(error))
         if why := self._bounds.problem(key, len(value)):
             return Refusal(where, why)
-        if path.endswith(TABLES):
+        if plain_extension(Path(path)) in FORMATS or value.startswith(PARQUET):
             self.notes[STORED_WHOLE] += 1
         if is_decomposed(where):
             self.notes[DECOMPOSED] += 1
         return Item(self._bounds.prefix + key, value)
 
 
-def _walk(folder: Path, skip: frozenset[str]) -> Iterator[tuple[str, bytes, int, str]]:
+def walk(folder: Path, skip: frozenset[str] = frozenset()) -> Iterator[tuple[str, bytes, int, str]]:
     """Yield (path, key, size, error message) for every file under `folder`, in a stable order."""
     problems: list[OSError] = []
     for parent, folders, files in os.walk(folder, onerror=problems.append):

@@ -12,10 +12,9 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
 from decimal import Decimal, InvalidOperation
 from typing import Any
 from unicodedata import is_normalized, normalize
@@ -34,6 +33,9 @@ KEPT_BYTES = f"kept as they are: bytes that are not UTF-8; if they are text, {WH
 NAMELESS = "cells in columns without a name are left out"
 DECOMPOSED = "keys with accents spelled as on macOS (NFD); `get` needs this spelling, too"
 NESTED = "keys that are objects or lists, as JSON"
+KEY_SEPARATOR = b":"
+ESCAPED_KEY = "keys in which a colon or backslash within a field got a backslash before it"
+AS_BASE64 = "base64 in the JSON: binary values"
 EXPIRED = "left out because they have expired"
 NON_FINITE_NOTE = "null in the JSON: numbers that are NaN or infinite"
 PADDED = "keys that begin or end with a space or the like; `get` needs it, too"
@@ -69,12 +71,21 @@ class SizeLimits:
 
 @dataclass(frozen=True, slots=True)
 class Columns:
-    """The input columns for key and value. If `value` is None, the whole row is stored as JSON."""
+    """The input columns for key and value. If `value` is None, the whole row is stored as JSON.
+
+    A column may be a path into nested fields, such as `user.id`.
+    """
 
     key: str | None = None
     value: str | None = None
     is_dump: bool = False
     exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
+    more_keys: tuple[str, ...] = ()  # further columns of a key that has several
+    partition: Mapping[str, Any] = field(default_factory=dict)  # values that all rows share
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return (self.key or "key", *self.more_keys)
 
     def of_dump(self, has_exact_keys: bool) -> Columns:
         """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
@@ -83,17 +94,23 @@ class Columns:
         """
         if has_exact_keys and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
-        is_usual = self.key in (None, "key") and self.value in (None, "value")
+        is_usual = self.keys == ("key",) and self.value in (None, "value")
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
 
-    def resolve(self, names: Sequence[str]) -> Columns:
+    def resolve(self, names: Sequence[str], has_paths: bool = False) -> Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
 
         Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
-        no match for a column, or several.
+        no match for a column, or several. A key that matches no name is split at its commas.
         """
-        key = _match_column(self.key or "key", names)
-        return replace(self, key=key, value=self.value and _match_column(self.value, names))
+        names = [*names, *(name for name in self.partition if name not in names)]
+        keys: list[str] = []
+        for wanted in self.keys:
+            is_list = "," in wanted and not _matches(wanted, names)
+            parts = wanted.split(",") if is_list else [wanted]
+            keys += [_match_column(part, names, has_paths) for part in parts]
+        value = self.value and _match_column(self.value, names, has_paths)
+        return replace(self, key=keys[0], more_keys=tuple(keys[1:]), value=value)
 
     def check_unique(self, names: Sequence[str]) -> None:
         """Raise UsageError if rows are to be stored as JSON and the header repeats a name."""
@@ -105,12 +122,23 @@ class Columns:
             )
 
 
-def _match_column(wanted: str, names: Sequence[str]) -> str:
-    if wanted not in names and f"{wanted}_base64" in names:
-        return wanted
-    found = [name for name in names if name == wanted] or [
+class UnknownColumnError(UsageError):
+    """Raised if an input has no column of the name that the user gave."""
+
+
+def _matches(wanted: str, names: Sequence[str]) -> list[str]:
+    return [name for name in names if name == wanted] or [
         name for name in names if _folded(name) == _folded(wanted)
     ]
+
+
+def _match_column(wanted: str, names: Sequence[str], has_paths: bool) -> str:
+    if wanted not in names and f"{wanted}_base64" in names:
+        return wanted
+    found = _matches(wanted, names)
+    for dot in re.finditer(r"\.", wanted) if has_paths else ():
+        head, rest = wanted[: dot.start()], wanted[dot.start() :]
+        found = found or [name + rest for name in _matches(head, names)]
     if len(found) == 1:
         return found[0]
     if found:
@@ -122,7 +150,22 @@ def _match_column(wanted: str, names: Sequence[str]) -> str:
     why = f"there is no column {wanted!r}; the columns are {printable(known)}"
     if printable(known) != known:
         why += f". These names are not valid UTF-8; {SET_ENCODING}"
-    raise UsageError(why)
+    raise UnknownColumnError(why)
+
+
+def lookup(row: Any, path: str) -> Any:
+    """Return a field of a row, or None. Dots lead into objects and lists, as in `a.0.b`."""
+    if isinstance(row, JsonText):
+        row = row.value
+    if isinstance(row, list):  # a Parquet map is a list of pairs
+        is_map = all(isinstance(one, tuple) for one in row)
+        row = {str(name): one for name, one in (row if is_map else enumerate(row))}
+    if not isinstance(row, dict):
+        return row if isinstance(row, Unreadable) else None
+    if path in row or "." not in path:
+        return row.get(path)
+    inner = (lookup(row[n], path[len(n) + 1 :]) for n in row if path.startswith(f"{n}."))
+    return next((one for one in inner if one is not None), None)
 
 
 def printable(text: str) -> str:
@@ -149,13 +192,18 @@ class Number:
 
 
 @dataclass(frozen=True, slots=True)
-class DuplicateField:
-    """A placeholder for the value of a field that occurs more than once in a JSON object."""
+class JsonText:
+    """A cell that is declared to be JSON. Within a row it is nested, not quoted as a string."""
 
-    name: str
+    text: str
+    value: Any
 
-    def __str__(self) -> str:
-        return f"the row has several fields named {self.name!r}; field names must be unique"
+
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """A placeholder for a value that cannot be read. A row that would store it is refused."""
+
+    why: str
 
 
 class Converter:
@@ -182,7 +230,9 @@ class Converter:
         columns = self.columns
         self._row_notes.clear()
         try:
-            key = self._cell(row, columns.key or "key", is_key=True)
+            if columns.partition:
+                row, text = self._with_partition(row, text)
+            key = self._key(row)
             if columns.value:
                 value = self._cell(row, columns.value)
             else:
@@ -202,11 +252,27 @@ class Converter:
         is_beside = columns.is_dump and bool(row.get("sibling"))
         return Item(self._bounds.prefix + key, value, is_beside, expiry_ms)
 
+    def _with_partition(
+        self, row: dict[str, Any], text: bytes | None
+    ) -> tuple[dict[str, Any], bytes | None]:
+        added = {name: one for name, one in self.columns.partition.items() if name not in row}
+        if text is not None and added:
+            text = b"%b, %b" % (text[:-1].rstrip(), self._json(added).encode()[1:]) if row else None
+        return row | added, text
+
+    def _key(self, row: dict[str, Any]) -> bytes:
+        *first, last = (self._cell(row, column, is_key=True) for column in self.columns.keys)
+        # Without the escapes, the fields a:b and c would give the same key as a and b:c.
+        escaped = [re.sub(rb"[:\\]", rb"\\\g<0>", part) for part in first]
+        if escaped != first:
+            self._row_notes.add(ESCAPED_KEY)
+        return KEY_SEPARATOR.join([*escaped, last])
+
     def _cell(self, row: dict[str, Any], column: str, is_key: bool = False) -> bytes:
-        found = row.get(column)
-        if isinstance(found, str):
-            text = found
-        elif isinstance(other := self._non_text_cell(row, column, is_key), bytes):
+        found = row[column] if column in row else lookup(row, column)
+        if isinstance(found, str | JsonText):
+            text = found if isinstance(found, str) else found.text
+        elif isinstance(other := self._non_text_cell(row, column, found, is_key), bytes):
             return other
         else:
             text = other
@@ -223,11 +289,12 @@ class Converter:
         self._row_notes.add(KEPT_BYTES)
         return text.encode(errors="surrogateescape")
 
-    def _non_text_cell(self, row: dict[str, Any], column: str, is_key: bool) -> str | bytes:
-        found = row.get(column)
+    def _non_text_cell(
+        self, row: dict[str, Any], column: str, found: Any, is_key: bool
+    ) -> str | bytes:
         if found is None and (coded := row.get(f"{column}_base64")) is not None:
-            if isinstance(coded, DuplicateField):
-                raise ValueError(str(coded))
+            if isinstance(coded, Unreadable):
+                raise ValueError(coded.why)
             try:
                 return base64.b64decode(coded, validate=True)
             except (ValueError, TypeError):
@@ -253,13 +320,15 @@ class Converter:
 
     def _json(self, value: Any) -> str:
         try:
-            return json.dumps(value, ensure_ascii=False, default=_to_text, allow_nan=False)
-        except (ValueError, TypeError):  # the value contains a Number, NaN or infinity
+            return json.dumps(value, ensure_ascii=False, default=self._in_json, allow_nan=False)
+        except (ValueError, TypeError):  # the value contains a Number, a JsonText, NaN or infinity
             return self._verbatim_json(value)
 
     def _verbatim_json(self, value: Any) -> str:
         if isinstance(value, Number):
             return value.text
+        if isinstance(value, JsonText):
+            return self._verbatim_json(value.value)
         if isinstance(value, float) and not math.isfinite(value):
             self._row_notes.add(NON_FINITE_NOTE)
             return "null"
@@ -271,7 +340,13 @@ class Converter:
             return f"{{{', '.join(fields)}}}"
         if isinstance(value, list | tuple):
             return f"[{', '.join(map(self._verbatim_json, value))}]"
-        return json.dumps(value, ensure_ascii=False, default=_to_text)
+        return json.dumps(value, ensure_ascii=False, default=self._in_json)
+
+    def _in_json(self, value: Any) -> str:
+        if isinstance(value, bytes):
+            self._row_notes.add(AS_BASE64)
+            return base64.b64encode(value).decode()
+        return _to_text(value)
 
 
 def is_decomposed(text: str) -> bool:
@@ -285,23 +360,13 @@ def _is_whole_column(found: Any) -> bool:
 
 
 def _to_text(value: Any) -> str:
-    if isinstance(value, DuplicateField):
-        raise ValueError(str(value))
-    if isinstance(value, Number):
+    if isinstance(value, Unreadable):
+        raise ValueError(value.why)
+    if isinstance(value, Number | JsonText):
         raise TypeError(
-            "internal error: json.dumps cannot keep the original digits of the number "
+            "internal error: json.dumps cannot keep the original digits of "
             f"{value.text}; use _verbatim_json instead"
         )
-    if isinstance(value, bytes):
-        return base64.b64encode(value).decode()
-    if isinstance(value, timedelta):
-        return _duration(value)
     if isinstance(value, Decimal):
         return format(value, "f")  # str would write 0E-8 for a zero with eight places
-    return str(value.isoformat()) if hasattr(value, "isoformat") else str(value)
-
-
-def _duration(value: timedelta) -> str:
-    text = str(timedelta(value.days, value.seconds, value.microseconds))
-    rest = getattr(value, "nanoseconds", 0)
-    return f"{text if value.microseconds else f'{text}.000000'}{rest:03}" if rest else text
+    return str(value)

@@ -24,12 +24,21 @@ from .items import (
     PANDAS,
     Columns,
     Converter,
-    DuplicateField,
     Number,
     SizeLimits,
+    Unreadable,
+    lookup,
     printable,
 )
-from .text_files import BYTE_ORDER_MARK, READ_ERRORS, TextReader, empty_input_error
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, TextReader
+from .typed_json import (
+    DYNAMODB,
+    DYNAMODB_TYPES,
+    MONGODB,
+    dynamodb_item,
+    is_dynamodb_change,
+    mongodb_value,
+)
 
 TOO_DEEP = "the JSON is nested more deeply than the parser supports"
 CHUNK_CHARS = 64 * 1024
@@ -40,6 +49,15 @@ MORE_OBJECTS = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
 WHITESPACE = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
 # Matches a string (to be kept as is), or NaN or Infinity, which JSON does not allow.
 NON_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
+# Matches the output of `aws dynamodb scan` or `query` up to its first item. The items are then
+# read one by one, because together they may be of any size.
+SCAN = re.compile(
+    r'\{(?:\s*"(?:Count|ScannedCount|ConsumedCapacity)"\s*:\s*\w+\s*,)*\s*"Items"\s*:\s*(?=\[\s*'
+    rf'(?:\{{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{{\s*"(?:{"|".join(DYNAMODB_TYPES)})"\s*:'
+    r'|\]\s*,\s*"(?:Scanned)?Count"))'
+)
+MORE_PAGES = "the scan's output ends before the table does, so items are missing"
+CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
 
 
 class Decoder(json.JSONDecoder):
@@ -51,7 +69,7 @@ class Decoder(json.JSONDecoder):
             parse_float=self._number,
             parse_constant=self._constant,
         )
-        self.repeated: DuplicateField | None = None
+        self.repeated: Unreadable | None = None
         self.has_no_number = False
 
     def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
@@ -63,7 +81,8 @@ class Decoder(json.JSONDecoder):
         if len(found) < len(pairs):
             for name, times in Counter(name for name, _ in pairs).items():
                 if times > 1:
-                    self.repeated = found[name] = DuplicateField(name)
+                    why = f"the row has several fields named {name!r}; field names must be unique"
+                    self.repeated = found[name] = Unreadable(why)
         return found
 
     def _number(self, text: str) -> float | Number:
@@ -98,14 +117,14 @@ class JsonSource(TextSource):
                 number += 1
                 self._text.begin_row()
             if is_empty:
-                raise empty_input_error(self._text.opened.name)
+                raise EmptyInputError(self._text.opened.name)
         except READ_ERRORS as error:
             yield Refusal(f"lines from {number + 1} on", f"cannot be read: {error}")
         finally:
             self._text.close()
 
     def _is_document(self, line: str) -> bool:
-        if line.lstrip()[:1] == "[" or line.strip() == "{":
+        if line.lstrip()[:1] == "[" or line.strip() == "{" or SCAN.match(line.lstrip()):
             return True
         with suppress(ValueError, RecursionError):
             _, end = self._decoder.raw_decode(line, _skip_separators(line, 0))
@@ -125,12 +144,20 @@ class JsonSource(TextSource):
 
     def _document(self, number: int, text: str) -> Iterator[BulkInput]:
         limit, line_end = self._text.max_line, self._text.line_end
-        at, depth, at_eof = 0, 0, False
+        at, depth, at_eof, in_scan = 0, 0, False, False
         while True:
             between = text[at : (start := _skip_separators(text, at))]
             depth += between.count("[") - between.count("]")
             number += between.count(line_end)
-            at, end, row, failure = start, len(text), None, None
+            at = start
+            if not in_scan and not depth and (scan := SCAN.match(text, at)):
+                number += text.count(line_end, at, scan.end())
+                at, in_scan = scan.end(), True
+                continue
+            is_summary = in_scan and not depth
+            if is_summary and text[at : at + 1] not in ("", "{"):  # the fields after the items
+                text, at = "{" + text[at:], 0
+            end, row, failure = len(text), None, None
             try:
                 row, end = self._decoder.raw_decode(text, at)
             except RecursionError:
@@ -153,11 +180,17 @@ class JsonSource(TextSource):
                     number += text.count(line_end, at, getattr(failure, "pos", at))
                 yield Refusal(f"line {number}", f"{why}; the rest of the file is skipped")
                 return
-            yield from self._row(f"line {number}", row, _on_one_line(text[at:end]))
+            if is_summary and isinstance(row, dict):
+                in_scan = False
+                del self.notes[MORE_PAGES]  # only the last of several pages counts
+                if row.get("NextToken") or row.get("LastEvaluatedKey"):
+                    self.notes[MORE_PAGES] = 0
+            else:
+                yield from self._row(f"line {number}", row, _on_one_line(text[at:end]))
             number += text.count(line_end, at, end)
             at = end
             self._text.begin_row()
-        if depth > 0:
+        if depth > 0 or in_scan:
             yield Refusal(f"line {number}", "the array is not closed; the file may be truncated")
 
     def _row(self, where: str, row: Any, text: str) -> Iterator[BulkInput]:
@@ -168,11 +201,15 @@ class JsonSource(TextSource):
         if is_first and row.get("schema") == DUMP_SCHEMA:
             self._columns = self._columns.of_dump(row.get("exact") is True)
             return
+        try:
+            row, export = self._untyped(row, text)
+        except RecursionError:
+            yield Refusal(where, TOO_DEEP)
+            return
         columns = self._converter.columns = self._columns_of(row)
-        name = columns.key or "key"
         is_whole, has_no_number = columns.value is None, self._decoder.has_no_number
         if is_whole and self._decoder.repeated:
-            yield Refusal(where, str(self._decoder.repeated))
+            yield Refusal(where, self._decoder.repeated.why)
             return
         if is_whole and has_no_number:
             text = NON_FINITE.sub(lambda part: part[1] or "null", text)
@@ -181,22 +218,46 @@ class JsonSource(TextSource):
         except UnicodeEncodeError:
             yield Refusal(where, f"the row contains {self._text.undecodable}")
             return
-        if is_first and name not in row and not _has(row, name):
-            yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
-            return
-        item = self._converter.item(where, row, coded)
-        if is_whole and has_no_number and isinstance(item, Item):
-            self.notes[NON_FINITE_NOTE] += 1
+        for name in columns.keys if is_first else ():
+            if name not in row and name not in columns.partition and not _has(row, name):
+                yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
+                return
+        item = self._converter.item(where, row, None if export else coded)
+        if is_whole and isinstance(item, Item) and (export or has_no_number):
+            self.notes[export or NON_FINITE_NOTE] += 1
         yield item
+
+    def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
+        """Return a row of DynamoDB or MongoDB as plain values, with the note that says so.
+
+        Other rows are returned as they are, and so are rows whose key is a path to a type's name.
+        """
+        plain, export = dynamodb_item(row), DYNAMODB
+        if plain is None and '"$' in text:
+            plain, export = mongodb_value(row), MONGODB
+        if not isinstance(plain, dict) or plain == row:
+            return row, ""
+        before, after = self._key_of(row), self._key_of(plain)
+        if None in after and None not in before:
+            is_below_item = export == DYNAMODB and None not in self._key_of({"Item": plain})
+            return ({"Item": plain}, export) if is_below_item else (row, "")
+        is_export = export == DYNAMODB or "_id" in row or before != after
+        return (plain, export) if is_export else (row, "")
+
+    def _key_of(self, row: dict[str, Any]) -> list[Any]:
+        return [lookup(row, name) for name in self._columns_of(row).keys]
 
     def _columns_of(self, row: dict[str, Any]) -> Columns:
         columns = self._columns
-        if (columns.key or "key") not in row or (columns.value and columns.value not in row):
-            with suppress(CommandError):
-                return columns.resolve(list(row))
+        for name in (*columns.keys, columns.value):
+            if name and name not in row and lookup(row, name) is None:
+                with suppress(CommandError):
+                    return columns.resolve(list(row), has_paths=True)
         return columns
 
     def _advice(self, row: dict[str, Any], name: str) -> str:
+        if is_dynamodb_change(row):
+            return CHANGES
         inner = list(row.values())
         is_table = {"columns", "data"} <= row.keys() or {"schema", "data"} <= row.keys()
         if is_table or (len(inner) > 1 and all(_has(one, name) for one in inner)):
@@ -216,7 +277,7 @@ class JsonSource(TextSource):
 
 def _has(row: Any, name: str) -> bool:
     is_object = isinstance(row, dict)
-    return is_object and (row.get(name) is not None or row.get(f"{name}_base64") is not None)
+    return is_object and (lookup(row, name) is not None or row.get(f"{name}_base64") is not None)
 
 
 def _skip_separators(text: str, at: int) -> int:

@@ -130,7 +130,8 @@ async def get(
             raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
         values = [found.value] if is_exact else shared.distinct_texts(siblings)
         if len(values) == 1 and not (output.as_json or reading.every):
-            render.show_value(values[0] + b"\n" if siblings and siblings[0].type_name else values[0])
+            is_shared = bool(siblings and siblings[0].type_name)
+            render.show_value(values[0] + b"\n" * is_shared)
         elif len(values) > 1 and not reading.every:
             _list_values(key, siblings)
 

@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+import os
 import re
+import struct
 from collections.abc import Iterator
-from datetime import datetime, time
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
-from .exits import CommandError, Exit
+from .exits import CommandError, Exit, UsageError
 from .inputs import Source
 from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits
+from .parquet_int128 import narrowed_footer
+from .parquet_metadata import UNREADABLE, WriterMetadata
+from .parquet_values import ColumnReader, Leaf
 from .text_files import READ_ERRORS, InputFile
 
 PARQUET_ROWS = 256
 MAGIC = b"PAR1"
-ZONES = re.compile(r"tz=([^\]]+)")
+CORRUPT = (pa.ArrowException, struct.error, ValueError, LookupError, *READ_ERRORS)
+LOST_INDEX = "the index {!r} is left out, because pandas recorded it for other rows than these"
 FORMAT_KEY, EXACT_KEY = b"dynamo_ray", b"dynamo_ray.exact"
 SCHEMA = pa.schema(
     [
@@ -50,132 +57,145 @@ class ParquetSource(Source):
                 Exit.FAILED,
                 f"{opened.name} cannot be read: not a Parquet file; name its format with --format",
             )
+        self._stored_schema: pa.Schema | None = None  # only if it has 128-bit integers
+        with ExitStack() as on_failure:
+            try:
+                whole = opened.seekable()
+                is_path = isinstance(whole, Path)
+                self._input = (
+                    pa.OSFile(os.fsencode(str(whole))) if is_path else pa.PythonFile(whole, "r")
+                )
+                on_failure.callback(self._input.close)
+                self._file = self._open()
+                super().__init__(self._file.metadata.num_rows)
+                self._prepare(columns, bounds)
+            except CORRUPT as error:
+                raise CommandError(
+                    Exit.FAILED,
+                    f"{opened.name} cannot be read: {error}; if the file is corrupt or "
+                    "incomplete, copy or export it again",
+                ) from error
+            on_failure.pop_all()
+
+    def _open(self) -> pq.ParquetFile:
         try:
-            self._file = pq.ParquetFile(opened.seekable(), page_checksum_verification=True)
-        except (pa.ArrowException, *READ_ERRORS) as error:
-            raise CommandError(
-                Exit.FAILED,
-                f"{opened.name} cannot be read: {error}; if the file is corrupt or incomplete, "
-                "copy or export it again",
-            ) from error
-        super().__init__(self._file.metadata.num_rows)
-        metadata = self._file.schema_arrow.metadata or {}
-        is_dump = metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode()
-        names = self._file.schema_arrow.names
+            return pq.ParquetFile(self._input, page_checksum_verification=True)
+        except pa.ArrowNotImplementedError:
+            if (narrowed := narrowed_footer(self._input)) is None:
+                raise
+        metadata, self._stored_schema = narrowed
+        return pq.ParquetFile(self._input, metadata=metadata, page_checksum_verification=True)
+
+    def _prepare(self, columns: Columns, bounds: SizeLimits) -> None:
+        metadata, names = self._file.metadata.metadata or {}, self._file.schema_arrow.names
+        writer = WriterMetadata(metadata, self._file.metadata.created_by or "")
+        if writer.is_malformed:
+            self.notes[UNREADABLE] = 0
         columns.check_unique(names)
-        if is_dump:
+        if metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode():
             columns = columns.of_dump(EXACT_KEY in metadata)
-        self._columns = columns.resolve(names)
-        self._converter = Converter(self._columns, bounds, self.notes)
-        if self._columns.value is None and len(self._wanted()) < len(names):
-            self.notes[NAMELESS] = 0
-        for name in self._wanted():
-            _check_zones(name, self._file.schema_arrow.field(name).type)
+        self._index = self._range_index(writer, names, columns)
+        partition = {n: writer.partition_value(n, one) for n, one in columns.partition.items()}
+        columns = replace(columns, partition=partition)
+        columns = columns.resolve([*names, *self._index], has_paths=True)
+        self._converter = Converter(columns, bounds, self.notes)
+        self._readers: dict[str, ColumnReader] = {}
+        self._int96: list[str] = []  # the columns that contain INT96 times
+        for field, leaves in self._leaves(writer):
+            if _is_wanted(field.name, columns):
+                self._readers[field.name] = ColumnReader(field, leaves, writer, self.notes)
+                self._int96 += [field.name] * any(leaf.physical == "INT96" for leaf in leaves)
+            elif columns.value is None:
+                self.notes[NAMELESS] = 0
+
+    def _range_index(
+        self, writer: WriterMetadata, names: list[str], columns: Columns
+    ) -> dict[str, range]:
+        """Return the column, if any, that pandas stored as a mere range in the metadata."""
+        if writer.range_index is None:
+            return {}
+        name, values = writer.range_index
+        if name is None or name in names:
+            if columns.value is None and (
+                name is not None or (values.start, values.step) != (0, 1)
+            ):
+                self.notes[NAMELESS] = 0
+            return {}
+        if len(values) != self.total:  # each part of a partitioned table has the whole range
+            if name in columns.keys:
+                raise UsageError(f"{LOST_INDEX.format(name)}; export it with index=True")
+            self.notes[LOST_INDEX.format(name)] = 0
+            return {}
+        return {name: values}
+
+    def _leaves(self, writer: WriterMetadata) -> Iterator[tuple[pa.Field, list[Leaf]]]:
+        schema = self._file.schema
+        every = (schema.column(at) for at in range(len(schema)))
+        for at, field in enumerate(self._file.schema_arrow):
+            count = len(_primitives(field.type))
+            declared = writer.spark_types.get(field.name, [])
+            if self._stored_schema is not None:
+                declared = _primitives(self._stored_schema.field(at).type)
+            kinds = declared if len(declared) == count else [""] * count
+            found = zip(islice(every, count), kinds, strict=True)
+            yield field, [Leaf(one.physical_type, str(one.logical_type), k) for one, k in found]
 
     def __iter__(self) -> Iterator[BulkInput]:
         try:
-            for batch in self._file.iter_batches(PARQUET_ROWS, columns=self._wanted()):
-                for row in _rows(batch):
-                    self._done += 1
-                    where = f"row {self._done}"
-                    if isinstance(row, dict):
-                        yield self._converter.item(where, row)
-                    else:
-                        yield Refusal(where, f"a value does not fit Python's types: {row}")
-        except (pa.ArrowException, OSError) as error:
+            for row in self._rows():
+                self._done += 1
+                yield self._converter.item(f"row {self._done}", row)
+        except CORRUPT as error:
             yield Refusal(f"rows from {self._done + 1} on", f"cannot be read: {error}")
         finally:
-            self._file.close()
+            self._input.close()
 
-    def _wanted(self) -> list[str]:
-        known = self._file.schema_arrow.names
-        if self._columns.value is None:
-            return [name for name in known if name == self._columns.key or not _is_nameless(name)]
-        wanted = (self._columns.key, self._columns.value, "sibling", "expiry_ms")
-        return [name for name in known if name in wanted or name.removesuffix("_base64") in wanted]
+    def _rows(self) -> Iterator[dict[str, Any]]:
+        names = [*self._readers, *self._index]
+        for batch, coarse in self._batches():
+            cells: list[Any] = [
+                reader.read(batch[name], (coarse if name in self._int96 else batch)[name])
+                for name, reader in self._readers.items()
+            ]
+            cells += [values[self._done :][: len(batch)] for values in self._index.values()]
+            for row in zip(*cells, strict=True) if cells else [()] * len(batch):
+                yield dict(zip(names, row, strict=True))
+
+    def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
+        """Yield batches of rows, each with a batch of the same rows' INT96 times in milliseconds.
+
+        No single unit holds both the range and the precision of INT96 in 64 bits.
+        """
+        batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
+        if not self._int96:
+            yield from ((batch, batch) for batch in batches)
+            return
+        again = pq.ParquetFile(
+            self._input, metadata=self._file.metadata, coerce_int96_timestamp_unit="ms"
+        ).iter_batches(PARQUET_ROWS, columns=self._int96)
+        coarse: Any = ()
+        for batch in batches:
+            while len(batch):  # the two readers need not end their batches at the same rows
+                coarse = coarse if len(coarse) else next(again)
+                count = min(len(batch), len(coarse))
+                yield batch[:count], coarse[:count]
+                batch, coarse = batch[count:], coarse[count:]
 
 
-def _is_nameless(column: str) -> bool:
+def _is_wanted(name: str, columns: Columns) -> bool:
     # pandas stores an unnamed index as the column __index_level_N__.
-    return not column.strip() or bool(re.fullmatch(r"__index_level_\d+__", column))
+    if columns.value is None and name.strip() and not re.fullmatch(r"__index_level_\d+__", name):
+        return True
+    asked = [*columns.keys, *filter(None, [columns.value])]
+    asked += ["sibling", "expiry_ms"] * columns.is_dump
+    return any(name in (one, f"{one}_base64") or one.startswith(f"{name}.") for one in asked)
 
 
-def _check_zones(name: str, kind: pa.DataType) -> None:
-    """Raise CommandError if a column uses a time zone that is unknown on this machine."""
-    for zone in ZONES.findall(str(kind)):
-        try:
-            pa.scalar(0, pa.timestamp("s", "UTC" if zone.upper() == "UTC" else zone)).as_py()
-        except (ValueError, LookupError) as error:
-            raise CommandError(
-                Exit.FAILED,
-                f"the column {name!r} has times in the zone {zone!r}, which is not in this "
-                "computer's time zone database; try `pip install tzdata`",
-            ) from error
-
-
-def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
-    # If Python cannot represent a row, such as a date in the year 12000, yield the exception.
-    try:
-        columns = [_cells(column) for column in batch.columns]
-    except (ValueError, OverflowError) as error:
-        if batch.num_rows == 1:
-            yield error
-        else:
-            for at in range(batch.num_rows):
-                yield from _rows(batch.slice(at, 1))
-        return
-    names = batch.schema.names
-    for cells in zip(*columns, strict=True):
-        yield dict(zip(names, cells, strict=True))
-
-
-def _cells(column: pa.Array) -> list[Any]:
-    # Times with nanoseconds become strings, because Python's types cannot hold them.
-    # 32-bit floats keep their shortest decimal form: 0.1, not 0.10000000149011612.
-    as_text = _replace_float32(column.type, pa.string())
-    if as_text != column.type:
-        column = column.cast(as_text).cast(_replace_float32(column.type, pa.float64()))
-    kind = column.type
-    is_timed = pa.types.is_timestamp(kind) or pa.types.is_time64(kind)
-    if not is_timed or kind.unit != "ns":
-        return list(column.to_pylist())
-    whole = pa.timestamp("us", kind.tz) if pa.types.is_timestamp(kind) else pa.time64("us")
-    micros = pc.floor_temporal(column, unit="microsecond")
-    rests = pc.subtract(column.cast(pa.int64()), micros.cast(pa.int64())).to_pylist()
-    times = micros.cast(whole).to_pylist()
-    return [
-        _with_nanoseconds(one, rest) if rest else one
-        for one, rest in zip(times, rests, strict=True)
-    ]
-
-
-def _replace_float32(kind: pa.DataType, instead: pa.DataType) -> pa.DataType:
-    # This also changes the time zone "utc" to "UTC", so that it can be looked up.
-    types = pa.types
-    if types.is_timestamp(kind) and (kind.tz or "").upper() == "UTC":
-        return pa.timestamp(kind.unit, "UTC")
-    if types.is_float32(kind):
-        return instead
-    if types.is_struct(kind):
-        return pa.struct([_field(part, instead) for part in kind])
-    if types.is_map(kind):
-        return pa.map_(kind.key_field, _field(kind.item_field, instead))
-    if types.is_fixed_size_list(kind):
-        return pa.list_(_field(kind.value_field, instead), kind.list_size)
-    if types.is_list(kind) or types.is_large_list(kind):
-        make = pa.list_ if types.is_list(kind) else pa.large_list
-        return make(_field(kind.value_field, instead))
-    return kind
-
-
-def _field(field: pa.Field, instead: pa.DataType) -> pa.Field:
-    return field.with_type(_replace_float32(field.type, instead))
-
-
-def _with_nanoseconds(one: datetime | time, rest: int) -> str:
-    text = one.isoformat(timespec="microseconds")
-    end = text.index(".") + 7
-    return f"{text[:end]}{rest:03}{text[end:]}"
+def _primitives(kind: pa.DataType) -> list[str]:
+    """Return the names of the primitive types within a type, in the order of their columns."""
+    kind = getattr(kind, "storage_type", kind)
+    inner = [name for at in range(kind.num_fields) for name in _primitives(kind.field(at).type)]
+    return inner or [str(kind)]
 
 
 class ParquetSink:

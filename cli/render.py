@@ -83,7 +83,7 @@ def show_value(value: bytes) -> None:
     text = escaped(value.decode(errors="backslashreplace"))
     print(text, end="" if text.endswith("\n") else "\n", flush=True)
     if text.encode() != value:
-        log("note: unprintable bytes are escaped; redirect the output to get the exact value", "dim")
+        log("note: unprintable bytes are escaped; redirect the output for the exact value", "dim")
 
 
 def warn(text: str) -> None:

@@ -1,25 +1,22 @@
-"""Opens a file or standard input for `load`, decompressing gzip and decoding text."""
+"""Opens a file or standard input for `load`, decompressing it and decoding text."""
 
 from __future__ import annotations
 
 import codecs
-import gzip
 import io
 import re
 import shutil
 import sys
 import tempfile
-import zlib
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
+from .compression import DECOMPRESSION_ERRORS, MAGIC_BYTES, compression_of
 from .exits import CommandError, Exit, UsageError
 from .items import SET_ENCODING, SizeLimits
 
 STANDARD_INPUT = Path("-")
-PEEK_BYTES = 5  # bytes needed to detect the format; the first read of a pipe may return fewer
 BUFFER_BYTES = 64 * 1024
-GZIP = b"\x1f\x8b"
 BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # check first, because the UTF-16 BOM is a prefix of this one
@@ -35,9 +32,7 @@ BINARY_FORMATS = {
     b"\xff\xff\xff\xff": ARROW,
     b"PK\x03\x04": "an Excel workbook or a zip archive; save it as CSV UTF-8, or unzip it",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook; save it as CSV",
-    b"BZh91AY&SY": "bzip2 data; use `bunzip2 -c FILE | dynamo-ray load - …`",
-    b"\xfd7zXZ\x00": "xz data; use `xz -dc FILE | dynamo-ray load - …`",
-    b"\x28\xb5\x2f\xfd": "zstd data; use `zstd -dc FILE | dynamo-ray load - …`",
+    b"Obj\x01": "an Avro file; export the table as Parquet",
 }
 # Matches a whole quoted cell, but not a quote in the middle of an unquoted cell.
 QUOTED = re.compile(r'(?<![^,;|\t\r\n])"(?:[^"]|"")*"(?![^,;|\t\r\n])')
@@ -51,7 +46,7 @@ class RowTooLongError(Exception):
 
 
 # Errors raised by reading an unreadable, corrupt or truncated file.
-READ_ERRORS = (OSError, EOFError, zlib.error, RowTooLongError)
+READ_ERRORS = (OSError, RowTooLongError, *DECOMPRESSION_ERRORS)
 
 
 def _escape_invalid(error: UnicodeError) -> tuple[str, int]:
@@ -84,10 +79,16 @@ class _CountingReader(io.RawIOBase):
         got = 0
         while more := self._file.readinto1(memoryview(buffer)[got:]):
             got += more
-            if self.count + got >= PEEK_BYTES:
+            if self.count + got >= MAGIC_BYTES:
                 break
         self.count += got
         return got
+
+    def seekable(self) -> bool:
+        return bool(self._file.seekable())
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        return int(self._file.seek(offset, whence))  # a zip archive is read from its end
 
     def close(self) -> None:
         super().close()
@@ -105,24 +106,24 @@ class InputFile:
             file = self._input.buffer if path == STANDARD_INPUT else path.open("rb")
             self._counted = _CountingReader(file)
             self.file = self._packed = _buffered(self._counted)
-            self.is_gzip = self._packed.peek(PEEK_BYTES).startswith(GZIP)
-            if self.is_gzip:
-                self.file = _buffered(gzip.GzipFile(fileobj=self._packed))
-            self.head = self.file.peek(PEEK_BYTES)
+            self.compression = compression_of(path, self._packed.peek(MAGIC_BYTES))
+            if self.compression:
+                self.file = _buffered(self.compression.open(self._packed))
+            self.head = self.file.peek(MAGIC_BYTES)
         except READ_ERRORS as error:
             raise CommandError(
                 Exit.FAILED,
-                f"{self.name} cannot be read: {error}; check that it is readable and, if gzipped, "
+                f"{self.name} cannot be read: {error}; check that it is readable and "
                 "not corrupt or truncated",
             ) from error
 
     @property
     def done(self) -> int:
         """The number of bytes read from the file so far, before decompression."""
-        return self._counted.count
+        return min(self._counted.count, self.total or self._counted.count)
 
     def seekable(self) -> Path | BinaryIO:
-        """Return the file's path, or a seekable temporary copy if the input is piped or gzipped."""
+        """Return the file's path, or a seekable temporary copy if the input is piped or packed."""
         if self.file is self._packed and self._path != STANDARD_INPUT and self._path.is_file():
             self.close()
             return self._path
@@ -207,8 +208,11 @@ class TextReader:
         self.opened.close()
 
 
-def empty_input_error(name: str) -> CommandError:
-    return UsageError(f"{name} is empty: there is nothing to load; check the step that produced it")
+class EmptyInputError(UsageError):
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"{name} is empty: there is nothing to load; check the step that produced it"
+        )
 
 
 def check_text(opened: InputFile) -> None:
@@ -216,6 +220,8 @@ def check_text(opened: InputFile) -> None:
     for magic, format_and_advice in BINARY_FORMATS.items():
         if opened.head.startswith(magic):
             raise UsageError(f"{opened.name} is not a text file but {format_and_advice}")
+    if opened.head[257:263] in (b"ustar\0", b"ustar "):
+        raise UsageError(f"{opened.name} is not a text file but a tar archive; unpack it")
 
 
 def check_encoding(name: str) -> None:

@@ -49,7 +49,6 @@ def test_no_command_prints_control_characters_to_a_terminal(
         ("get", "--prefix", "ä"),
         ("get", "--prefix", "ä", "--json"),
         ("keys", "--json"),
-        ("where", TEXT),
         ("where", TEXT, "--json"),
         ("wait", TEXT, "--json"),
         ("put", TEXT, "x", "--exact", "--if-absent", "--json"),

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import base64
-import bz2
 import csv
 import gzip
 import io
 import json
-import lzma
 import os
 import re
 from collections.abc import Sequence
@@ -169,18 +167,6 @@ def test_folder_with_table_files_is_loaded_with_note(tmp_path: Path) -> None:
     (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
     source = open_source(tmp_path, None, Columns(), SMALL)
     assert len(split(source)[0]) == 2 and source.notes == {STORED_WHOLE: 1}
-
-
-@pytest.mark.parametrize(
-    "asked", [{"key": "id"}, {"value": "v"}, {"name": "csv"}, {"encoding": "cp1252"}], ids=str
-)
-def test_column_and_format_options_are_refused_for_folder(
-    tmp_path: Path, asked: dict[str, str]
-) -> None:
-    """Table options are refused for a folder, because its files are stored whole, not parsed."""
-    (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
-    with pytest.raises(CommandError, match="load its files one by one"):
-        read(tmp_path, **asked)  # type: ignore[arg-type]
 
 
 def test_unloadable_files_are_listed_and_others_are_loaded(tmp_path: Path) -> None:
@@ -543,7 +529,7 @@ def test_decomposed_unicode_is_kept_and_noted(tmp_path: Path) -> None:
 
 
 def test_number_and_object_keys_are_noted(tmp_path: Path) -> None:
-    rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"S": "a"}}'  # the last is DynamoDB's format
+    rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"id": "a"}}'
     source = open_source(ndjson(tmp_path, *rows), None, Columns(), SizeLimits())
     assert len(split(source)[0]) == 3 and sorted(source.notes.values()) == [1, 1]
     assert source.notes[NESTED] == 1
@@ -971,8 +957,8 @@ def test_stdin_format_is_detected_from_first_bytes(
     [
         ("rows.xlsx", b"PK\x03\x04", "save it as CSV"),
         ("rows.feather", b"ARROW1\0\0", "save it as Parquet"),
-        ("rows.csv.bz2", bz2.compress(CSV.encode()), "bunzip2 -c"),
-        ("rows.csv.xz", lzma.compress(CSV.encode()), "xz -dc"),
+        ("rows.avro", b"Obj\x01", "export the table as Parquet"),
+        ("rows.tar", b"rows.csv".ljust(257, b"\0") + b"ustar\0", "unpack it"),
         ("rows.gz", gzip.compress(CSV.encode()), "name it with --format"),
     ],
 )
