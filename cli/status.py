@@ -150,6 +150,10 @@ def _have_exact(nodes: Sequence[NodeStatus]) -> bool:
     return any(node.exact.get("keys") for node in nodes)
 
 
+def _count(keys: int | None, is_estimate: bool | None) -> str:
+    return f"{'~' if is_estimate else ''}{keys or 0:,}"
+
+
 def _hints(node: NodeStatus) -> str:
     return " ".join(f"{count:,}→{owner}" for owner, count in sorted(node.hints.items())) or "0"
 
@@ -159,9 +163,11 @@ COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
     "STATE": lambda node: node.state,
     "MACHINE": lambda node: node.machine or "-",
     "ZONE": lambda node: node.zone or "-",
-    "KEYS": lambda node: f"{node.keys:,}",
+    "KEYS": lambda node: _count(node.live_keys, node.live_keys_estimated),
     "BYTES": lambda node: render.size(node.bytes),
-    "EXACT": lambda node: f"{node.exact.get('keys', 0):,}",
+    "EXACT": lambda node: _count(
+        node.exact.get("live_keys"), node.exact.get("live_keys_estimated")
+    ),
     "LOG": lambda node: render.size(node.log_bytes),
     "HINTS": _hints,
     "HOLD": lambda node: f"{node.longest_hold_ms:.0f} ms",

@@ -38,7 +38,7 @@ def main() -> None:
         print("deleted   ", client.get("cart:14075").found)
 
         for node in cluster.status().nodes:
-            print(f"node {node.name}    {node.state}, {node.keys} keys")
+            print(f"node {node.name}    {node.state}, {node.live_keys} keys")
 
 
 if __name__ == "__main__":

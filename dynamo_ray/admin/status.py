@@ -63,6 +63,8 @@ class NodeStatus:
     exact: dict[str, Any] = field(default_factory=dict)
     version: str = ""
     tls: dict[str, Any] = field(default_factory=dict)
+    live_keys: int = 0  # unlike `keys`, without deleted and expired keys
+    live_keys_estimated: bool = False
 
     @property
     def answers_reads(self) -> bool:
@@ -158,9 +160,18 @@ def _node_status(
         suspecting = sum(name in one.get("suspected", {}) for one in answers)
         lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
+    own = _with_live_keys(own) | (
+        {"exact": _with_live_keys(own["exact"])} if "exact" in own else {}
+    )
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
     return NodeStatus(name, state, zone, machine=machine, **reported)
+
+
+def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
+    """Estimate the live keys of a node of an earlier release, which counts only its stored keys."""
+    stored = counts.get("keys", 0)
+    return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 
 
 async def _ask(record: MemberRecord, credentials: Credentials) -> dict[str, Any] | None:

@@ -216,6 +216,15 @@ Slice block_put_id(const Block *block) {
     return (Slice){after_key(block) + offsetof(Packed, put_id), sizeof ((Packed *)NULL)->put_id};
 }
 
+uint64_t block_end_ms(const Block *block) {
+    if (block->kind == VALUE || block->kind == PACKED_DOT) return NO_END;
+    if (block->kind == (VALUE | HAS_EXPIRY)) return read_u64(after_key(block) + sizeof(Packed));
+    if (block->kind != BOXED) return 0;
+    PyObject *object = boxed_object(block);
+    return state_end_ms((Slice){(const uint8_t *)PyBytes_AS_STRING(object),
+                                (size_t)PyBytes_GET_SIZE(object)});
+}
+
 PyObject *key_object(const Block *block) {
     return PyBytes_FromStringAndSize((const char *)block->key,
                                      (Py_ssize_t)read_u32(block->key_size));

@@ -11,7 +11,7 @@
 #ifndef DYNAMO_RAY_BLOCK_H
 #define DYNAMO_RAY_BLOCK_H
 
-#include "state.h"
+#include "ends.h"
 
 typedef struct Block Block;
 
@@ -34,6 +34,9 @@ void read_state(const Block *block, StateView *view);
 
 /* Return the put id of a packed state. For any other block, the result's `ptr` is NULL. */
 Slice block_put_id(const Block *block);
+
+/* Return the wall time from which the block's key has no value, as `state_end_ms` does. */
+uint64_t block_end_ms(const Block *block);
 
 /* Return the block's key or state as a new bytes object, or NULL with an exception set. */
 PyObject *key_object(const Block *block);

@@ -305,6 +305,31 @@ static PyObject *table_content(Table *table, void *Py_UNUSED(unused)) {
     return PyLong_FromSize_t(table->content);
 }
 
+static PyObject *table_tombstones(Table *table, void *Py_UNUSED(unused)) {
+    return PyLong_FromUnsignedLong(table->tombstones);
+}
+
+static PyObject *table_expiring(Table *table, void *Py_UNUSED(unused)) {
+    return PyLong_FromUnsignedLong(table->expiring);
+}
+
+static PyObject *table_count_dead(Table *table, PyObject *args) {
+    enum { PREFETCH = 16 };
+    long long wall_ms;
+    int step;
+    size_t seen = 0, dead = 0;
+    if (!PyArg_ParseTuple(args, "Li", &wall_ms, &step)) return NULL;
+    if (step < 1) return PyErr_Format(PyExc_ValueError, "the step must be positive, not %d", step);
+    uint64_t now = wall_ms > 0 ? (uint64_t)wall_ms : 0, ahead = (uint64_t)step * PREFETCH;
+    for (uint64_t idx = 0; idx < table->used; idx += (uint64_t)step) {
+        if (idx + ahead < table->used) __builtin_prefetch(table->blocks[idx + ahead]);
+        if (table->blocks[idx] == NULL) continue;
+        seen++;
+        dead += block_end_ms(table->blocks[idx]) <= now;
+    }
+    return Py_BuildValue("nn", (Py_ssize_t)seen, (Py_ssize_t)dead);
+}
+
 static int table_init(Table *table, PyObject *args, PyObject *kwargs) {
     PyObject *source = NULL;
     if (kwargs != NULL && PyDict_GET_SIZE(kwargs)) {
@@ -343,12 +368,17 @@ static PyMethodDef table_methods[] = {
     {"ranged", table_range, METH_VARARGS | METH_STATIC,
      "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
      "keys that start with `prefix` and sort after `after`, in key order."},
+    {"count_dead", (PyCFunction)table_count_dead, METH_VARARGS,
+     "count_dead(wall_ms, step): look at every step-th key. Return (keys seen, those without a "
+     "value at that time)."},
     {"__sizeof__", (PyCFunction)table_sizeof, METH_NOARGS, "Return the memory used, in bytes."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyGetSetDef table_attributes[] = {
     {"content", (getter)table_content, NULL, "The size of all keys and states in bytes.", NULL},
+    {"tombstones", (getter)table_tombstones, NULL, "The number of keys without a value.", NULL},
+    {"expiring", (getter)table_expiring, NULL, "The number of keys whose values all expire.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 

@@ -115,11 +115,15 @@ static void maybe_shrink(Table *table) {
 }
 
 static void add_usage(Table *table, const Block *block) {
+    uint64_t end = block_end_ms(block);
+    if (end != NO_END) ++*(end ? &table->expiring : &table->tombstones);
     table->content += block_data_size(block);
     table->memory += block_memory(block);
 }
 
 static void sub_usage(Table *table, const Block *block) {
+    uint64_t end = block_end_ms(block);
+    if (end != NO_END) --*(end ? &table->expiring : &table->tombstones);
     table->content -= block_data_size(block);
     table->memory -= block_memory(block);
 }
@@ -189,6 +193,7 @@ void clear_table(Table *table) {
     table->blocks = NULL;
     table->count = table->used = table->cap = table->bits = 0;
     table->content = table->memory = 0;
+    table->tombstones = table->expiring = 0;
     table->compactions++;
     order_clear(table);
 }

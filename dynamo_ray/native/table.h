@@ -14,6 +14,7 @@ typedef struct {
     Block **blocks;
     uint32_t count, used, cap; /* keys; positions in use, including gaps; allocated positions */
     uint32_t compactions;      /* counts compactions, so that iterators can detect them */
+    uint32_t tombstones, expiring; /* keys without a value; keys whose values all have an expiry */
     uint8_t bits;              /* the index has 1 << bits cells, or none if `bits` is 0 */
     size_t content, memory;    /* total size of keys and states; memory used by blocks */
     struct Run **runs;         /* the sorted index for range queries (order.h) */

@@ -20,6 +20,7 @@ from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.core.node.census import Census, scan_registers
 from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
 from dynamo_ray.server.member import monotonic_ms, wall_ms
 from dynamo_ray.server.register_store import RegisterStore
@@ -35,6 +36,7 @@ class ExactKeyDriver:
     def __init__(self, server: NodeServer, registers: RegisterStore) -> None:
         self._server = server
         self._registers = registers
+        self._census = Census(registers.maps, scan_registers)
         registers.on_synced, registers.on_failed = self._on_synced, self._on_failed
         registers.on_logged = self._on_logged
         self._has_marker = not registers.is_new
@@ -88,7 +90,8 @@ class ExactKeyDriver:
 
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
-        return {"exact": {**self._registers.status(), "without_votes": without}}
+        live = self._census.count(wall_ms()).status()
+        return {"exact": {**self._registers.status(), **live, "without_votes": without}}
 
     @property
     def fsyncs(self) -> Histogram:

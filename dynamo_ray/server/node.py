@@ -54,6 +54,7 @@ from dynamo_ray.core.messages.upkeep import (
 )
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.node.census import Census, scan_states
 from dynamo_ray.core.node.node import EXACT_REQUESTS, Fsync, Node, Out, SendReply
 from dynamo_ray.core.repair.handover import Publish
 from dynamo_ray.core.repair.receive import Grant
@@ -114,6 +115,7 @@ class NodeServer(Member):
         storage.init_replica(replica)
         self._exact_keys = ExactKeyDriver(self, registers)
         self.node = Node(replica, charter.settings, self.placement, storage.granted)
+        self._census = Census(replica.maps, scan_states)
         self.incarnation = b""
         self._log = Writer[Persist](
             storage.append,
@@ -513,6 +515,7 @@ class NodeServer(Member):
             "lane": "Python" if self.fast_path is None else "native",
             "incarnation": self.incarnation.hex(),
             "keys": sum(map(len, replica.maps)),
+            **self._census.count(wall_ms()).status(),
             "bytes": replica.queue.held,
             "doubted": len(replica.in_doubt),
             "owned": len(replica.owned),

@@ -167,7 +167,7 @@ _MEMBERS = (
         "ops",
         "Coordinators retry a refused request at another node.",
     ),
-    Panel("Keys", _gauge("dynamo_keys")),
+    Panel("Keys", _gauge("dynamo_live_keys")),
     Panel("Data", _gauge("dynamo_data_bytes"), "decbytes"),
 )
 _REDIS = (

@@ -90,6 +90,7 @@ def _plain(name: str, about: str, *path: str) -> _Getters:
 
 _OF_NODES: _Getters = {
     **_plain("dynamo_keys", "Keys stored, including tombstones and hinted copies", "keys"),
+    **_plain("dynamo_live_keys", "Keys that are neither deleted nor expired", "live_keys"),
     **_plain("dynamo_data_bytes", "Bytes of keys and values stored", "bytes"),
     **_plain("dynamo_log_bytes", "Bytes of log that a restart would replay", "log_bytes"),
     Family(
@@ -146,7 +147,8 @@ _OF_NODES: _Getters = {
         "disk",
         "reserve",
     ),
-    **_plain("dynamo_exact_keys", "Exact keys stored", "exact", "keys"),
+    **_plain("dynamo_exact_keys", "Exact keys stored, including tombstones", "exact", "keys"),
+    **_plain("dynamo_live_exact_keys", "Exact keys that have a value", "exact", "live_keys"),
     **_plain(
         "dynamo_exact_partitions_without_votes",
         "Partitions for which the node cannot vote on exact keys yet",

@@ -243,7 +243,7 @@ def _storage_fields(node: NodeStatus) -> dict[str, Any]:
         return place
     memory, disk = node.memory, node.disk
     return place | {
-        "keys": node.keys,
+        "keys": node.live_keys,
         "bytes": node.bytes,
         "memory": memory["used"] / memory["bound"] if memory.get("bound") else None,
         "disk": 1 - disk["free"] / disk["total"] if disk.get("total") else None,

@@ -13,6 +13,7 @@ from dynamo_ray.admin.status import NodeStatus, Status
 def node_with(number: int, **options: object) -> NodeStatus:
     address, memory = f"127.0.0.1:3885{number}", {"used": 800_000_000, "bound": 10**9}
     fields = {"pid": 1206300, "keys": 400_000, "bytes": 123_400_000, "log_bytes": 98_700_000}
+    fields["live_keys"] = 400_000
     fields |= {"address": address, "memory": memory, "longest_hold_ms": 174.0}
     return replace(NodeStatus(f"n{number}", "up"), **(fields | options))  # type: ignore[arg-type]
 
@@ -102,3 +103,8 @@ def test_status_reports_partially_encrypted_cluster(capsys: pytest.CaptureFixtur
     assert "   encrypted in part   " in text
     assert "! not encrypted, unlike the others: n0; repeat `dynamo-ray upgrade" in text
     assert "encrypted" not in shown(capsys, nodes[0])
+
+
+def test_an_estimated_number_of_keys_is_marked(capsys: pytest.CaptureFixture[str]) -> None:
+    text = shown(capsys, node_with(1, live_keys=300_000, live_keys_estimated=True), node_with(2))
+    assert "~300,000" in text and " 400,000" in text

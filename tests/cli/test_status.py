@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 import trustme
 
+import dynamo_ray
 from dynamo_ray.profiles import load_profile, save_profile
 from dynamo_ray.restarts import CrashHistory
 from dynamo_ray.wire.encryption import ENVIRONMENT
-from tests.cli.conftest import Command, known_as, soon
+from tests.cli.conftest import Command, Ran, known_as, soon
 from tests.server.loopback import Threaded
 
 
@@ -169,3 +170,23 @@ def test_force_color_and_no_color_variables_are_respected(
     monkeypatch.setenv("NO_COLOR", "1")
     assert b"\x1b" not in dr("status").out
     assert json.loads(dr("status", "--json").out)
+
+
+def test_status_counts_neither_deleted_nor_expired_keys(dr: Command, fragile: Threaded) -> None:
+    with dynamo_ray.connect(address=fragile.address, token=fragile.cluster.token) as client:
+        for keys in (client.with_options(w=3), client.exact):
+            keys.put_many(dict.fromkeys("abcd", b"v"), timeout_s=20)
+            keys.delete("a", timeout_s=20)
+            keys.put("b", b"v", ttl_s=0.001, timeout_s=20)
+
+    def totals(ran: Ran) -> list[int]:
+        nodes = ran.json["nodes"]
+        counts = [*nodes], [node["exact"] for node in nodes]
+        return [sum(x[what] for x in some) for some in counts for what in ("live_keys", "keys")]
+
+    found = soon(lambda: dr("status", "--json"), lambda ran: totals(ran) == [6, 12, 6, 12])
+    assert totals(found) == [6, 12, 6, 12]
+    _, head, *rows = (line.split() for line in dr("status").out.decode().splitlines())
+    shown = [row for row in rows if row[0].startswith("n")]
+    assert sum(int(row[head.index("KEYS")]) for row in shown) == 6
+    assert sum(int(row[head.index("EXACT") + 1]) for row in shown) == 6  # BYTES has a unit

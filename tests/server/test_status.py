@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.scan import scan
-from dynamo_ray.admin.status import is_listening, status
+from dynamo_ray.admin.status import _node_status, is_listening, status
 from dynamo_ray.cluster import lifecycle as clusters
 from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, UnavailableError
 from dynamo_ray.wire.connections import Connection
@@ -234,3 +235,8 @@ def test_scan_includes_hinted_copies_and_refuses_partial_results(
                     pass
 
     run(story())
+
+
+def test_the_live_keys_of_an_earlier_release_are_estimated_as_its_stored_keys() -> None:
+    node = _node_status(Member(bytes(8), "n1"), {"keys": 5, "exact": {"keys": 2}}, [])
+    assert (node.live_keys, node.live_keys_estimated, node.exact["live_keys"]) == (5, True, 2)

@@ -16,6 +16,7 @@ OWNERS = (("n1", "n2", "n3"),) * 8
 def node(name: str, **overrides: Any) -> NodeStatus:
     """Return the status of a healthy node, with optional field overrides."""
     given = {"pid": 100 + int(name[1:]), "incarnation": f"{name}#1", "keys": 10, "bytes": 1000}
+    given["live_keys"] = 7
     return NodeStatus(name, **{"state": "up", **given, **overrides})
 
 

@@ -53,7 +53,7 @@ def _of_everything() -> str:
         repair={"round_s": 5.0, "comparisons": 6, "keys_received": 7, "keys_sent": 8, "bytes": 9},
         memory={"used": 1, "bound": 2},
         disk={"free": 1, "total": 2, "reserve": 1},
-        exact={"keys": 1, "without_votes": 0},
+        exact={"keys": 1, "live_keys": 1, "without_votes": 0},
     )
     return render_metrics(
         reading(9.0, full, coordinators=[coordinator(version="1.0", in_flight=1, late_replies=2)])

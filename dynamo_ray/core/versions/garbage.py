@@ -10,13 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, clock
-from dynamo_ray.core.versions.repeats import hidden_puts, marks_of
+from dynamo_ray.core.versions.repeats import has_marks, hidden_puts, marks_of, visible_state
 from dynamo_ray.core.versions.version import (
+    BEYOND,
     EXPIRY_AT,
+    HEAD,
     KIND_AT,
     NEVER,
     SIMPLE_HEAD,
+    VERSION,
     WALL_AT,
+    WRITER,
     Kind,
     State,
     Version,
@@ -34,6 +38,20 @@ def is_plain_value(state: bytes) -> bool:
     Garbage collection uses this quick check to skip such states without decoding them.
     """
     return state[_KIND] == _VALUE and state[_EXPIRY] == NEVER and state.startswith(SIMPLE_HEAD)
+
+
+def is_live(state: bytes, now_ms: int) -> bool:
+    """Return whether a read at the wall time `now_ms` finds a value in `state`."""
+    if has_marks(state):
+        state = visible_state(state, now_ms)
+    _, writers, beyond, count = HEAD.unpack_from(state)
+    at = HEAD.size + writers * WRITER.size + beyond * BEYOND.size
+    for _ in range(count):
+        _, _, kind, _, expiry_ms, _, length = VERSION.unpack_from(state, at)
+        if kind == _VALUE[0] and not 0 < expiry_ms <= now_ms:
+            return True
+        at += VERSION.size + length
+    return False
 
 
 def last_change_ms(state: State) -> int:

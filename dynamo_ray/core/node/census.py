@@ -1,0 +1,111 @@
+"""Counts a node's live keys for its status: those that are neither deleted nor expired.
+
+Writes do nothing for it in Python, and a C table counts its tombstones as it changes. Everything
+else is scanned when the count is asked for. A scan ends after a few milliseconds, and the rest is
+then estimated: keys are spread by their hashes, so the partitions scanned so far are a fair sample.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from math import gcd
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.exact.ballots import content_in
+from dynamo_ray.core.exact.content import has_value
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.versions.garbage import is_live
+from dynamo_ray.core.versions.version import KIND_AT, NEVER, SIMPLE_EXPIRY, SIMPLE_HEAD
+
+# A unit of cost is about 20 ns, so a scan takes up to about 10 ms.
+BUDGET = 500_000
+TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 6, 40, 30  # for each key
+ESTIMATE_MS = 5000  # how long an estimated share of dead keys is reused
+
+States = Mapping[bytes, bytes]
+
+
+class Tally(NamedTuple):
+    """The number of dead keys in one partition, and what it cost to find it."""
+
+    dead: float
+    cost: int
+    is_estimate: bool = False
+
+
+class LiveKeys(NamedTuple):
+    number: int
+    is_estimate: bool
+
+    def status(self) -> dict[str, Any]:
+        return {"live_keys": self.number, "live_keys_estimated": self.is_estimate}
+
+
+class Census:
+    """Counts the live keys of `maps`. `scan` is `scan_states` or `scan_registers`."""
+
+    def __init__(self, maps: Sequence[States], scan: Callable[[States, int], Tally]) -> None:
+        self._maps, self._scan = maps, scan
+        self._estimate: tuple[int, float] | None = None  # its wall time, and the share
+
+    def count(self, wall_ms: int) -> LiveKeys:
+        live, unknown, left = 0.0, 0, BUDGET
+        scanned, dead, is_estimate = 0, 0.0, False
+        if self._estimate is not None and not 0 <= wall_ms - self._estimate[0] < ESTIMATE_MS:
+            self._estimate = None
+        for states in filter(None, self._maps):
+            if (known := self._known_dead(states)) is not None:
+                live += len(states) - known
+            elif left <= 0 or self._estimate is not None:
+                unknown += len(states)
+            else:
+                tally = self._scan(states, wall_ms)
+                scanned, dead, left = scanned + len(states), dead + tally.dead, left - tally.cost
+                is_estimate |= tally.is_estimate
+        is_estimate |= unknown > 0
+        if is_estimate and self._estimate is None:
+            self._estimate = wall_ms, dead / scanned
+        share = self._estimate[1] if self._estimate else 0.0
+        return LiveKeys(round(live + scanned - dead + unknown * (1 - share)), is_estimate)
+
+    def _known_dead(self, states: Any) -> int | None:
+        is_counted = self._scan is scan_states and not isinstance(states, dict)
+        return states.tombstones if is_counted and not states.expiring else None
+
+
+def scan_states(states: Any, wall_ms: int) -> Tally:
+    """Count the ordinary keys of a partition that have no value at `wall_ms`."""
+    if not isinstance(states, dict):
+        step = _step(len(states) * TABLE_COST)
+        seen, dead = states.count_dead(wall_ms, step)
+        return Tally(dead * len(states) / max(1, seen), seen * TABLE_COST, step > 1)
+    step = _step(len(states) * FILTER_COST)
+    seen = len(range(0, len(states), step))
+    unusual = [  # `is_plain_value`, inlined because it runs for every key
+        state
+        for state in islice(states.values(), 0, None, step)
+        if not state.startswith(SIMPLE_HEAD) or state[KIND_AT] or state[SIMPLE_EXPIRY] != NEVER
+    ]
+    sample = unusual[:: _step(len(unusual) * STATE_COST)]
+    share = sum(not is_live(state, wall_ms) for state in sample) / max(1, len(sample))
+    cost = seen * FILTER_COST + len(sample) * STATE_COST
+    is_estimate = step > 1 or len(sample) < len(unusual)
+    return Tally(share * len(unusual) * len(states) / seen, cost, is_estimate)
+
+
+def scan_registers(registers: States, wall_ms: int) -> Tally:
+    """Count the registers of a partition that have no value. Expired ones soon lose theirs."""
+    step = _step(len(registers) * REGISTER_COST)
+    sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
+    share = sum(has_value(content_in(one)) for one in sample) / max(1, len(sample))
+    live = share * (len(registers) - (META_KEY in registers))
+    return Tally(len(registers) - live, len(sample) * REGISTER_COST, step > 1)
+
+
+def _step(cost: int) -> int:
+    """Return at which distance to sample keys whose full scan has this cost."""
+    step = max(1, -(-cost // BUDGET))
+    while gcd(step, 2 * 3 * 5) > 1:  # deletes often have a period, such as every tenth key
+        step += 1
+    return step
