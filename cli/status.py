@@ -193,7 +193,7 @@ def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
                 "the votes that it lacks from their other owners; start those that are down"
             )
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
-    remarks += known.redis.problems
+    remarks += known.redis.problems + known.placement_problems
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
     if unable > len(known.nodes) - known.w:
         remarks.append("new data is refused: fewer than W nodes have room; reads and deletes go on")

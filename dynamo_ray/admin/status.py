@@ -13,6 +13,7 @@ from typing import Any
 from dynamo_ray import runtime
 from dynamo_ray.admin.redis_status import RedisStatus, redis_status
 from dynamo_ray.client.session import Session
+from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
@@ -88,6 +89,18 @@ class Status:
     encrypted: bool = False  # whether all members that answer use TLS
     certificates_expire: int | None = None  # the earliest expiry, in seconds since 1970
     redis: RedisStatus = field(default_factory=RedisStatus)
+    # The numbers of partitions whose copies share a "machine", or only a "zone", without need.
+    crowded: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def placement_problems(self) -> list[str]:
+        """A sentence for each kind of place that holds several copies without need."""
+        return [
+            f"{count:,} of {self.partitions:,} partitions have copies that share a {place} without"
+            f" need, so one failed {place} takes several of them; `dynamo-ray ring commit` spreads"
+            " them"
+            for place, count in self.crowded.items()
+        ]
 
     @property
     def healthy(self) -> bool:
@@ -139,6 +152,7 @@ def status_from(
         coordinators,
         *_encryption([answer for answer in answers if "role" in answer]),
         redis_status(coordinators),
+        {place: len(some) for place, some in crowding(placement.ring)._asdict().items() if some},
     )
     return status, metrics
 

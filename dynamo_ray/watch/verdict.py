@@ -181,6 +181,7 @@ def _details(history: History, reading: Reading) -> Iterator[str]:
     status = reading.status
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
     yield from _memory_advice(status)
+    yield from (f"{problem}." for problem in status.placement_problems)
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]
     if lacking and len(copies) == 1:

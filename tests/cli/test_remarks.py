@@ -7,7 +7,12 @@ from dataclasses import replace
 import pytest
 
 from cli import status
-from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.admin.status import NodeStatus, Status, status_from
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.settings import Settings
+from tests.core.test_crowding import members_at, ring_of
 
 
 def node_with(number: int, **options: object) -> NodeStatus:
@@ -108,3 +113,15 @@ def test_status_reports_partially_encrypted_cluster(capsys: pytest.CaptureFixtur
 def test_an_estimated_number_of_keys_is_marked(capsys: pytest.CaptureFixture[str]) -> None:
     text = shown(capsys, node_with(1, live_keys=300_000, live_keys_estimated=True), node_with(2))
     assert "~300,000" in text and " 400,000" in text
+
+
+def test_copies_that_share_a_place_without_need_get_a_warning() -> None:
+    members = members_at("a1", "a1", "a2", "b1", "c1")
+    start = placed(Charter(bytes(16), "carts", Settings(partitions=4), members), View())
+    assert not status_from(start, {})[0].crowded
+    ring = ring_of(members, (1, 4, 5), (1, 2, 4), (1, 3, 4), (2, 3, 5))
+    known, _ = status_from(replace(start, ring=ring), {})
+    assert known.to_dict()["crowded"] == {"machine": 1, "zone": 2}
+    machine, zone = [one for one in status._warnings(known, {}) if "ring commit" in one]
+    assert machine.startswith("1 of 4 partitions have copies that share a machine")
+    assert zone.startswith("2 of 4 partitions have copies that share a zone")
