@@ -1,6 +1,6 @@
 """Run a LangGraph agent as a Ray actor, kill a storage node and the actor, and continue.
 
-    pip install 'dynamo-ray[langgraph]' langgraph
+    pip install '.[langgraph]'
     python examples/06_agent.py
 
 The agent plans a trip, one day per step. A real one would call a model where this one picks from a

@@ -5,7 +5,7 @@ try:
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "dynamo_ray.langgraph needs the package langgraph-checkpoint;"
-        " run: pip install 'dynamo-ray[langgraph]'",
+        " run: pip install langgraph",
         name=error.name,
     ) from error
 

@@ -1,53 +1,145 @@
-"""Tracks the writes that LangGraph has handed to the checkpointer for one run, to wait for them.
+"""Tracks this process's writes to a thread, so that whoever uses the thread next waits for them.
 
-LangGraph writes in the background, and reports an interrupt before it is stored. A caller that then
-leaves the stream can begin the next run, or end its turn, while those writes are still under way.
+LangGraph writes in the background. If a run is cancelled or its stream is left, the caller goes on
+while those writes are still under way, and they must not count as a second run.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from langgraph.checkpoint.base import empty_checkpoint
 
 from dynamo_ray import runtime
+from dynamo_ray.langgraph.connection import Work
+from dynamo_ray.langgraph.thread import Thread
 
-GAP_S = 0.005  # LangGraph hands over a queued write within this time after the previous one
-PATIENCE_S = 5.0
+T = TypeVar("T")
 
-Sleep = Callable[[float], Awaitable[None]]
+# LangGraph hands over a queued write this soon after the previous one has ended.
+GAP_S, GAP_ITERATIONS = 0.005, 20
+POLL_S = 0.001  # the first pause; later ones grow with the time that was waited
+PATIENCE_S = 5.0  # for one write
+BURST_S = 1.0  # a run whose tasks keep writing for longer, without a checkpoint, is alive
+
+_activities: WeakValueDictionary[tuple[int, bytes], Activity] = WeakValueDictionary()
+
+
+def id_for_now() -> str:
+    """Return an id between those of the checkpoints that this process makes before and after."""
+    return empty_checkpoint()["id"]
 
 
 class Activity:
+    """The writes to one thread, through any checkpointer. It exists while one of its runs does."""
+
     def __init__(self) -> None:
-        self.has_interrupted = False
-        self._mutex = threading.Lock()
-        self._begun = self._ended = 0
+        self.latest_run = ""  # the id of the graph's run that began last
+        self._writes: set[object] = set()
+        self._callers: set[object] = set()  # asynchronous ones that have not got their result yet
+        self._turns: set[asyncio.Task[None]] = set()  # those that are ending
+        self._ended_at = float("-inf")
+        self._checkpoint = ""  # the id of the one that a graph has handed over last
 
-    @contextmanager
-    def writing(self, interrupts: bool = False) -> Iterator[None]:
-        with self._mutex:
-            self._begun += 1
-            self.has_interrupted |= interrupts
+    @classmethod
+    def of(cls, thread: Thread) -> Activity:
+        # A forked child must not wait for its parent's writes.
+        return _activities.setdefault((os.getpid(), thread.keys.head), cls())
+
+    def note_checkpoint(self, checkpoint_id: str) -> None:
+        self._checkpoint = checkpoint_id
+
+    def write(self, thread: Thread, work: Work[T]) -> T:
+        self._writes.add(work)
         try:
-            yield
+            return thread.connection.run(work)
         finally:
-            with self._mutex:
-                self._ended += 1
+            self._end(work)
 
-    async def settle(self, sleep: Sleep) -> None:
-        """Wait until the run has stopped writing, but at most PATIENCE_S."""
-        give_up = runtime.monotonic() + PATIENCE_S
-        while runtime.monotonic() < give_up:
-            ended = self._ended
-            await sleep(GAP_S)
-            if self._begun == ended:
+    async def awrite(self, thread: Thread, work: Work[T]) -> T:
+        async def tracked() -> T:
+            try:
+                return await work
+            finally:  # not in the caller, which may have been cancelled long before
+                self._end(work)
+
+        self._writes.add(work)
+        self._callers.add(work)
+        try:
+            return await thread.connection.arun(tracked())
+        finally:
+            self._callers.discard(work)
+
+    def settle(self, thread: Thread) -> None:
+        """Wait until the writes that were made before this call are stored."""
+        if self._writes or self._gap_left_s() > 0:
+            connection = thread.connection
+            connection.run(self._settle(connection.sleep, lambda: set(self._writes)))
+
+    async def asettle(self) -> None:
+        """Wait for those writes, and for the end of a turn whose block was cancelled."""
+        loop = asyncio.get_running_loop()
+        if turns := [task for task in list(self._turns) if task.get_loop() is loop]:
+            await asyncio.wait(turns)
+        await self.await_writes()
+
+    def end_turn(self, work: Work[None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._turns.add(task)
+        task.add_done_callback(self._turns.discard)
+        return task
+
+    async def await_writes(self) -> None:
+        await self._settle(_sleep_on_loop, lambda: self._writes | self._callers)
+
+    async def _settle(
+        self, sleep: Callable[[float], Awaitable[None]], pending: Callable[[], set[object]]
+    ) -> None:
+        now, burst_ends = id_for_now(), runtime.monotonic() + BURST_S
+        while True:
+            before, ended_at = self._checkpoint, self._ended_at
+            await sleep(max(self._gap_left_s(), 0))
+            writes, began = pending(), runtime.monotonic()
+            if not writes and self._ended_at == ended_at:
+                return
+            while writes & pending():
+                waited_s = runtime.monotonic() - began
+                if waited_s >= PATIENCE_S:
+                    return
+                await sleep(max(POLL_S, waited_s / 4))
+            if self._checkpoint > now:  # the run is alive, and its earlier checkpoints are stored
+                return
+            if self._checkpoint != before:
+                burst_ends = runtime.monotonic() + BURST_S
+            elif began >= burst_ends:
                 return
 
+    def _gap_left_s(self) -> float:
+        if not self.latest_run:  # only a graph has a queue of writes
+            return 0
+        return min(self._ended_at + GAP_S - runtime.monotonic(), GAP_S)
 
-async def settle_interrupted(activities: Sequence[Activity], sleep: Sleep) -> None:
-    """Wait until those of the runs that have stopped at an interrupt have stored it."""
-    await sleep(GAP_S)
-    for activity in activities:
-        if activity.has_interrupted:
-            await activity.settle(sleep)
+    def _end(self, work: object) -> None:
+        self._ended_at = runtime.monotonic()
+        self._writes.discard(work)
+
+
+async def _sleep_on_loop(seconds: float) -> None:
+    """Sleep, and let LangGraph's tasks proceed even if the event loop was blocked meanwhile."""
+    await asyncio.sleep(seconds)
+    for _ in range(GAP_ITERATIONS):
+        await asyncio.sleep(0)
+
+
+def settle(thread: Thread) -> None:
+    if activity := _activities.get((os.getpid(), thread.keys.head)):
+        activity.settle(thread)
+
+
+async def asettle(thread: Thread) -> None:
+    if activity := _activities.get((os.getpid(), thread.keys.head)):
+        await activity.asettle()

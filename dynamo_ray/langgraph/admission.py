@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dynamo_ray.langgraph.records import Head
+from dynamo_ray.langgraph.records import Head, WritesEntry
 
 # LangGraph's names for a caller's input, and for its special channels.
 NULL_TASK = "00000000-0000-0000-0000-000000000000"
@@ -30,8 +30,16 @@ class Refusal(Enum):
         " run again from the latest checkpoint"
     )
     ANSWERED = (
-        "already has another answer to its interrupt, so this answer is refused;"
-        " if the run that gave it has ended, invoke the graph with None to finish its work"
+        "already has another answer to its interrupt, with steps of a run that may be alive, so"
+        " this answer is refused; answer within saver.turn(thread_id) to end that run"
+    )
+    MIXED = (
+        "already has another answer to its interrupt, which the next interrupt would get, so this"
+        " answer is refused; replace it by answering with Command(resume=value), without an id"
+    )
+    OUTLIVED = (
+        "was continued by the run whose node started this graph, so this graph is refused;"
+        " wait for it within the node, or give it a thread of its own"
     )
 
 
@@ -114,8 +122,21 @@ def is_open(answer: Write, writes: Sequence[Write]) -> bool:
     may be stored in any order, so this compares epochs.
     """
     # A run that has stopped at a subgraph's breakpoint stores nothing, so it counts as working.
-    stops = [write.epoch for write in writes if write.channel in (INTERRUPT, ERROR)]
-    return bool(stops) and max(stops) < answer.epoch
+    return 0 < last_stop(writes) < answer.epoch
+
+
+def has_work_since_answer(head: Head, entries: Sequence[WritesEntry], asked: int) -> bool:
+    """Return whether anything but callers' input was stored since an interrupt was first answered.
+
+    `entries` are the writes of the latest checkpoint, which was interrupted in the epoch `asked`.
+    """
+    inputs = [one.number for one in entries if one.task_id == NULL_TASK and one.epoch > asked]
+    return bool(inputs) and head.entry_count - min(inputs) >= len(inputs)
+
+
+def last_stop(writes: Iterable[Write]) -> int:
+    """Return the last epoch in which a task interrupted or failed, or 0."""
+    return max((one.epoch for one in writes if one.channel in (INTERRUPT, ERROR)), default=0)
 
 
 def is_outdated(answer: Write, writes: Sequence[Write]) -> bool:

@@ -1,8 +1,9 @@
-"""Keeps a run from mixing its own answer to an interrupt with that of another run.
+"""Keeps a run from mixing its own answer to an interrupt with that of an unfinished run.
 
-LangGraph stores a plain answer before the node uses it, and gives it to the first interrupt that
-has no other. If a second run answers the same interrupt by its id, the node's next interrupt would
-therefore get the first run's answer. So a run that finds an answer in use may use only that one.
+A new answer replaces the old one, whose run is then refused if it is still alive. That leaves two
+ways to mix them. LangGraph stores a plain answer before the node uses it, and gives it to the first
+interrupt that has no other: after an answer by id, the node's next interrupt would get the old one.
+And steps that the other run has stored since its answer would be continued under the new one.
 """
 
 from __future__ import annotations
@@ -13,17 +14,23 @@ from typing import Any
 from langgraph.checkpoint.base import PendingWrite
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from dynamo_ray.langgraph.admission import NULL_TASK, RESUME
+from dynamo_ray.langgraph.admission import NULL_TASK, RESUME, Refusal
 from dynamo_ray.langgraph.serializing import is_same
 
 Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 
 
 class OpenAnswer:
-    """The answer on which another run was working when this run read the thread."""
+    """The answer of a run that had not finished when this run read the thread.
 
-    def __init__(self, serde: SerializerProtocol, value: tuple[str, bytes]) -> None:
-        self._serde, self._value = serde, value
+    It `is_binding` if that run has stored work that rests on it, and may still be alive.
+    """
+
+    def __init__(
+        self, serde: SerializerProtocol, value: tuple[str, bytes], is_binding: bool
+    ) -> None:
+        self._serde, self._value, self._is_binding = serde, value, is_binding
+        self._is_replaced = False
         self._earlier: dict[Task, int] = {}  # how many answers each task had already
         self._used: dict[Task, Sequence[Any]] = {}
 
@@ -32,16 +39,17 @@ class OpenAnswer:
             if channel == RESUME and task_id != NULL_TASK:
                 self._earlier.setdefault((namespace, checkpoint_id, task_id), len(_listed(answers)))
 
-    def permits(self, task: Task, answers: Any) -> bool:
-        """Record all answers that a task has had. Return False if the run has used another one."""
+    def refusal(self, task: Task, answers: Any) -> Refusal | None:
+        """Record all answers that a task has had. Return why the run must not store them."""
         if task[2] == NULL_TASK:  # the caller's own answer, which no task has used yet
-            return self._is_same(answers)
-        self._used[task] = _listed(answers)[self._earlier.get(task, 0) :]
-        used = [answer for some in list(self._used.values()) for answer in some]
-        return len(used) <= 1 and all(map(self._is_same, used))
-
-    def _is_same(self, value: Any) -> bool:
-        return is_same(self._serde, self._value, value)
+            self._is_replaced, used = True, [answers]
+        else:
+            self._used[task] = _listed(answers)[self._earlier.get(task, 0) :]
+            used = [answer for some in list(self._used.values()) for answer in some]
+        are_same = [is_same(self._serde, self._value, answer) for answer in used]
+        if self._is_binding and not all(are_same):
+            return Refusal.ANSWERED
+        return Refusal.MIXED if not self._is_replaced and len(used) > 1 and any(are_same) else None
 
 
 def _listed(answers: Any) -> Sequence[Any]:

@@ -84,6 +84,14 @@ class Connection(ABC):
     async def renew_if(self, key: bytes, version: int, ttl_s: float) -> bool:
         return await self._conditional("renew", key, ttl_s, if_version=version) is not None
 
+    async def try_to_renew(self, key: bytes, version: int, ttl_s: float) -> None:
+        """Renew a key in one attempt, and raise only errors that no later attempt would escape."""
+        try:
+            await self._call("renew", key, ttl_s, if_version=version)
+        except DynamoError as error:
+            if not error.retryable and not isinstance(error, ConditionFailedError):
+                raise
+
     async def delete_if(self, key: bytes, version: int) -> bool:
         return await self._conditional("delete", key, if_version=version) is not None
 

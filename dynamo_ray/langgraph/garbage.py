@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from dynamo_ray.langgraph import ordering
 from dynamo_ray.langgraph.layout import ThreadKeys, parse_piece
-from dynamo_ray.langgraph.records import CheckpointEntry, Entry, Head, large_values
+from dynamo_ray.langgraph.records import CheckpointEntry, Entry, Head, has_unordered, large_values
 
 
 def unreferenced_keys(
@@ -45,11 +46,13 @@ def abandoned_pieces(pieces: Iterable[bytes], head: Head) -> list[bytes]:
 
 def latest_only(entries: Sequence[Entry]) -> list[Entry]:
     """Return the entries that remain if each namespace keeps only its latest checkpoint."""
-    latest = {
-        entry.namespace: entry.number
-        for entry in entries
-        if isinstance(entry, CheckpointEntry) and not entry.is_hidden
-    }
+    puts = {(one.namespace, one.id): one for one in entries if isinstance(one, CheckpointEntry)}
+    visible = [one for one in puts.values() if not one.is_hidden]
+    visible.sort(key=lambda one: one.number)
+    if has_unordered(entries):
+        rank = ordering.ranks(entries)
+        visible.sort(key=lambda one: rank[one.namespace, one.id])
+    latest = {one.namespace: one.number for one in visible}
     return survivors(entries, lambda checkpoint: latest[checkpoint.namespace] == checkpoint.number)
 
 

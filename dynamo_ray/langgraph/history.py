@@ -18,7 +18,7 @@ from dynamo_ray.langgraph.thread import Attempts, State, Thread, Threads
 
 BATCH_CHECKPOINTS, BATCH_BYTES = 200, 8_000_000  # how much a listing holds in memory at a time
 
-OnRead = Callable[[Thread, State, CheckpointEntry], None]
+OnRead = Callable[[State, CheckpointEntry], None]
 
 
 class Query(NamedTuple):
@@ -50,14 +50,11 @@ async def select(
 
 
 async def load_tuples(
-    serde: SerializerProtocol,
-    snapshot: Snapshot,
-    entries: Sequence[CheckpointEntry],
-    thread_id: str,
+    serde: SerializerProtocol, snapshot: Snapshot, entries: Sequence[CheckpointEntry]
 ) -> list[CheckpointTuple]:
     await snapshot.fetch([entry.id for entry in entries])
     await snapshot.load(body for entry in entries for body in _bodies(snapshot, entry))
-    decoder = Decoder(serde, snapshot)
+    decoder, thread_id = Decoder(serde, snapshot), snapshot.head.thread_id
     return [
         CheckpointTuple(
             config_of(thread_id, entry.namespace, entry.id),
@@ -117,7 +114,7 @@ class ThreadListing:
         self._serde, self._thread, self._query = serde, thread, query
         self._opened: tuple[State, Snapshot] | None = None
         self._matches: deque[CheckpointEntry] = deque()
-        self._below = float("inf")  # the listing continues below this entry number
+        self._below: CheckpointEntry | None = None  # the listing continues with older ones
         self._before_id = query.before
 
     async def next_batch(self, most: int) -> list[CheckpointTuple]:
@@ -135,9 +132,9 @@ class ThreadListing:
         namespace, before = self._query.namespace, self._query.before
         state = await self._thread.read()
         snapshot = self._thread.snapshot(state.head, namespace)
-        # Ids follow the writers' clocks, so the log's order is used wherever the id is in it.
+        # Ids follow the writers' clocks, so the history's order is used wherever the id is in it.
         if before and namespace is not None and (bound := await snapshot.find(namespace, before)):
-            self._below, self._before_id = min(self._below, bound.number), None
+            self._below, self._before_id = self._below or bound, None
         self._opened = state, snapshot
         return self._opened
 
@@ -154,10 +151,10 @@ class ThreadListing:
         while self._matches and len(batch) < most and sum(v.size for v in values) < BATCH_BYTES:
             batch.append(self._matches.popleft())
             values.update(body for body in _bodies(snapshot, batch[-1]) if isinstance(body, Large))
-        tuples = await load_tuples(self._serde, snapshot, batch, self._thread.id)
+        tuples = await load_tuples(self._serde, snapshot, batch)
         for entry in batch:
-            self._on_read(self._thread, state, entry)
-            self._below = entry.number
+            self._on_read(state, entry)
+            self._below = entry
         return tuples
 
     async def _matching(
@@ -166,7 +163,7 @@ class ThreadListing:
         matches = [
             entry
             for entry in candidates
-            if entry.number < self._below
+            if (self._below is None or snapshot.is_before(entry, self._below))
             and self._query.checkpoint_id in (None, entry.id)
             and (self._before_id is None or entry.id < self._before_id)
         ]

@@ -13,6 +13,8 @@ LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
 PIECE_BYTES = 1_000_000
 MAX_PAGES = 10**12 - 1
+# The key of an item that would be longer keeps its beginning, and ends with a mark and its hash.
+LONGEST_KEY, KEPT_BYTES, HASH_MARK = 1024, 950, b"\xff\xff"
 
 
 class Page(NamedTuple):
@@ -106,17 +108,34 @@ def items_prefix(prefix: str, namespace: tuple[str, ...]) -> bytes:
 
 
 def item_key(prefix: str, namespace: tuple[str, ...], key: str) -> bytes:
-    return items_prefix(prefix, namespace) + b"!" + escape(key)
+    whole = items_prefix(prefix, namespace) + b"!" + escape(key)
+    if len(whole) <= LONGEST_KEY:
+        return whole
+    return whole[:KEPT_BYTES] + HASH_MARK + hashlib.sha256(whole).hexdigest().encode()
+
+
+def item_pieces(key: bytes) -> bytes:
+    """Return the prefix of the pieces of the item with this key."""
+    return b"%b/piece/%b/" % (key.partition(b"/")[0], hashlib.sha256(key).hexdigest().encode())
+
+
+def item_piece(key: bytes, name: str, index: int) -> bytes:
+    return b"%b%b/%d" % (item_pieces(key), name.encode(), index)
+
+
+def version_of_piece(piece: bytes) -> int:
+    return int(piece.split(b"/")[-3])
 
 
 def namespace_of_item(key: bytes) -> tuple[str, ...]:
+    """Return the namespace that an item's key names, unless that has a HASH_MARK."""
     labels = key.split(b"/")[2:-1]
     return tuple(unquote_to_bytes(label).decode("utf-8", "surrogatepass") for label in labels)
 
 
 def after_items_beside(key: bytes) -> bytes:
     """Return a key that sorts directly after all items in the same namespace as the item `key`."""
-    return key.rpartition(b"/")[0] + b"/!\xff"
+    return key if HASH_MARK in key else key.rpartition(b"/")[0] + b"/!\xff"
 
 
 def check_prefix(prefix: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
@@ -21,31 +22,22 @@ OPERATORS = ("$eq", "$ne", *ORDERINGS)
 WILDCARD = "*"
 
 
-def check_filter(wanted: Any) -> None:
+def check_filter(fields: dict[Any, Any]) -> None:
     """Reject unknown operators, even if no item would reach them."""
-    if not isinstance(wanted, dict):
-        return
-    if not _has_operators(wanted):
-        for nested in wanted.values():
-            check_filter(nested)
-    elif unknown := [name for name in wanted if name not in OPERATORS]:
-        raise BadRequestError(
-            f"the filter has the unknown operator {unknown[0]!r}; use {', '.join(OPERATORS)}"
-        )
+    for wanted in fields.values():
+        if not isinstance(wanted, dict):
+            continue
+        if not _has_operators(wanted):
+            check_filter(wanted)
+        elif unknown := [name for name in wanted if name not in OPERATORS]:
+            raise BadRequestError(
+                f"the filter has the unknown operator {unknown[0]!r}; use {', '.join(OPERATORS)}"
+            )
 
 
-def matches_filter(value: Any, wanted: Any) -> bool:
-    """Return whether a JSON value matches a filter. Values that cannot be ordered do not match."""
-    if isinstance(wanted, dict) and _has_operators(wanted):
-        return all(_compare(value, name, operand) for name, operand in wanted.items())
-    if isinstance(wanted, dict):
-        return isinstance(value, dict) and all(
-            matches_filter(value.get(name), nested) for name, nested in wanted.items()
-        )
-    if isinstance(wanted, list | tuple):
-        is_as_long = isinstance(value, list) and len(value) == len(wanted)
-        return is_as_long and all(map(matches_filter, value, wanted))
-    return bool(value == wanted)
+def matches_filter(value: dict[Any, Any], fields: dict[Any, Any]) -> bool:
+    """Return whether a dict matches a filter. Values that cannot be ordered do not match."""
+    return all(_matches(value.get(name), wanted) for name, wanted in fields.items())
 
 
 def matches_namespace(namespace: tuple[str, ...], condition: MatchCondition) -> bool:
@@ -65,6 +57,17 @@ def fixed_prefix(conditions: Iterable[MatchCondition]) -> tuple[str, ...]:
     return max(prefixes, key=len, default=())
 
 
+def _matches(value: Any, wanted: Any) -> bool:
+    if isinstance(wanted, dict) and _has_operators(wanted):
+        return all(_compare(value, name, operand) for name, operand in wanted.items())
+    if isinstance(wanted, dict):
+        return isinstance(value, dict) and matches_filter(value, wanted)
+    if isinstance(wanted, list | tuple):
+        is_as_long = isinstance(value, list | tuple) and len(value) == len(wanted)
+        return is_as_long and all(map(_matches, value, wanted))
+    return bool(value == wanted)
+
+
 def _has_operators(wanted: dict[Any, Any]) -> bool:
     return any(str(name).startswith("$") for name in wanted)
 
@@ -72,9 +75,10 @@ def _has_operators(wanted: dict[Any, Any]) -> bool:
 def _compare(value: Any, name: str, operand: Any) -> bool:
     if name not in ORDERINGS:
         return bool(value == operand) == (name == "$eq")
-    try:
-        if isinstance(value, str) != isinstance(operand, str):  # a number in text counts as one
+    if not (isinstance(value, int) and isinstance(operand, int)):
+        with suppress(TypeError, ValueError, OverflowError):  # a number in text counts as one
             value, operand = float(value), float(operand)
+    try:
         return bool(ORDERINGS[name](value, operand))
     except (TypeError, ValueError):
         return False

@@ -21,7 +21,8 @@ from dynamo_ray.langgraph.records import (
     Paged,
     WritesEntry,
     encode_page,
-    pack,
+    has_unordered,
+    size_of,
     with_bodies,
 )
 
@@ -56,13 +57,14 @@ def append(head: Head, drafts: Iterable[Entry]) -> Appended:
         entries.append(
             entry._replace(epoch=head.epoch) if isinstance(entry, WritesEntry) else entry
         )
-        size += len(pack(entry))
+        size += size_of(entry)
         if size >= COMMIT_BYTES:
             break
     grown = head._replace(
         entries=(*head.entries, *entries),
         entry_count=head.entry_count + len(entries),
         value_count=head.value_count + len(values),
+        is_unordered=head.is_unordered or has_unordered(entries),
     )
     return Appended(grown, entries, values)
 
@@ -72,7 +74,7 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
     retained = _retained(head.entries)
     numbers = {entry.number for entry in retained}
     leaving = [entry for entry in head.entries if entry.number not in numbers]
-    if len(pack(leaving)) <= FLUSH_BYTES:
+    if size_of(leaving) <= FLUSH_BYTES:
         return head, {}
     by_namespace: dict[str, list[Entry]] = {}
     for entry in leaving:
@@ -113,7 +115,7 @@ def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
     root = [entry for entry in entries if entry.namespace == ROOT]
     ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]
     latest = tuple(entry for entry in root if ids and entry.id == ids[-1])
-    return latest if len(pack(latest)) <= RETAINED_BYTES else ()
+    return latest if size_of(latest) <= RETAINED_BYTES else ()
 
 
 def _cut(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
@@ -121,7 +123,7 @@ def _cut(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
     size = 0
     for entry in entries:
         page.append(entry)
-        size += len(pack(entry))
+        size += size_of(entry)
         if size >= PAGE_BYTES:
             yield page
             page, size = [], 0

@@ -7,14 +7,15 @@ the encoding needs a new FORMAT, and the earlier ones must stay readable.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
 
 from dynamo_ray.langgraph.errors import UnreadableDataError
 
-FORMAT = 1
+# Format 2 adds `is_unordered`. Records without it are written in format 1, for earlier releases.
+FORMAT, NEWEST_FORMAT = 1, 2
 ROOT = ""  # the namespace of the outermost graph
 
 
@@ -41,6 +42,7 @@ class CheckpointEntry(NamedTuple):
     channels: Mapping[str, Body]
     replays: tuple[str, ...] = ()  # the delta channels that are rebuilt from its ancestors
     is_hidden: bool = False  # deleted, but a delta channel of a descendant still needs it
+    is_unordered: bool = False  # put again or imported, so its number is not its place in history
 
 
 class WritesEntry(NamedTuple):
@@ -97,6 +99,7 @@ class Head(NamedTuple):
     root_pages: Paged = Paged()
     nested_pages: Paged = Paged()  # of all other namespaces together
     entries: tuple[Entry, ...] = ()
+    is_unordered: bool = False  # it has had such a checkpoint
 
     @property
     def is_empty(self) -> bool:
@@ -130,31 +133,45 @@ def unpack(packed: bytes) -> Any:
 
 
 def encode_head(head: Head) -> bytes:
-    return pack((FORMAT, head))
+    fields = *head[:-2], [_fields_of(entry) for entry in head.entries]
+    return pack((NEWEST_FORMAT if head.is_unordered else FORMAT, fields))
 
 
 def decode_head(packed: bytes) -> Head:
-    *fields, root, nested, entries = _contents(packed)
-    return Head._make((*fields, Paged(*root), Paged(*nested), tuple(map(_entry_from, entries))))
+    number, (*fields, root, nested, entries) = _contents(packed)
+    entries = tuple(map(_entry_from, entries))
+    return Head._make((*fields, Paged(*root), Paged(*nested), entries, number == NEWEST_FORMAT))
 
 
-def encode_page(entries: Iterable[Entry]) -> bytes:
-    return pack((FORMAT, tuple(entries)))
+def encode_page(entries: Sequence[Entry]) -> bytes:
+    number = NEWEST_FORMAT if has_unordered(entries) else FORMAT
+    return pack((number, [_fields_of(entry) for entry in entries]))
+
+
+def size_of(entries: Entry | Sequence[Entry]) -> int:
+    """Return the stored size of an entry or a list of entries."""
+    if isinstance(entries, CheckpointEntry | WritesEntry):
+        return len(pack(_fields_of(entries)))
+    return len(pack([_fields_of(entry) for entry in entries]))
+
+
+def has_unordered(entries: Iterable[Entry]) -> bool:
+    return any(isinstance(entry, CheckpointEntry) and entry.is_unordered for entry in entries)
 
 
 def decode_page(packed: bytes) -> list[Entry]:
-    return [_entry_from(fields) for fields in _contents(packed)]
+    return [_entry_from(fields) for fields in _contents(packed)[1]]
 
 
 def check_format(number: Any) -> None:
-    if number != FORMAT:
+    if number not in (FORMAT, NEWEST_FORMAT):
         raise UnreadableDataError(
-            f"the data has format {number!r}, but this release reads only format {FORMAT};"
+            f"the data has format {number!r}, but this release reads only up to {NEWEST_FORMAT};"
             " upgrade dynamo-ray"
         )
 
 
-def _contents(packed: bytes) -> Any:
+def _contents(packed: bytes) -> tuple[int, Any]:
     try:
         number, contents, *_ = unpack(packed)
     except (ValueError, TypeError) as error:
@@ -162,13 +179,17 @@ def _contents(packed: bytes) -> Any:
             "a key under the checkpointer's prefix holds other data; choose another prefix"
         ) from error
     check_format(number)
-    return contents
+    return number, contents
+
+
+def _fields_of(entry: Entry) -> tuple[Any, ...]:
+    return entry[:-1] if isinstance(entry, CheckpointEntry) and not entry.is_unordered else entry
 
 
 def _entry_from(fields: tuple[Any, ...]) -> Entry:
     """Rebuild an entry. The two kinds differ in their number of fields."""
     kind = WritesEntry if len(fields) == len(WritesEntry._fields) else CheckpointEntry
-    return with_bodies(kind._make(fields), _body_from)
+    return with_bodies(kind(*fields), _body_from)
 
 
 def _body_from(body: Any) -> Body:

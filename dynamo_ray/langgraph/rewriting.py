@@ -77,6 +77,7 @@ async def copy(source: Thread, target: Thread) -> None:
             epoch=snapshot.head.epoch + 1,  # so that the large values can keep their names
             has_large_values=snapshot.head.has_large_values,
             entry_count=snapshot.head.entry_count,
+            is_unordered=snapshot.head.is_unordered,
         )
         head, pages = paging.rebuild(blank, area, entries, target.keys)
         state = await rewrite.stage(state, head, pages)

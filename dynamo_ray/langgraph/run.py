@@ -2,30 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
+import os
 import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, cast
+from weakref import WeakValueDictionary, ref
 
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.langgraph import admission, paging
-from dynamo_ray.langgraph.activity import Activity
+from dynamo_ray.langgraph import admission, ordering, paging
+from dynamo_ray.langgraph.activity import Activity, id_for_now
 from dynamo_ray.langgraph.admission import Position, Refusal, position_of
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
-from dynamo_ray.langgraph.records import Body, CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.ordering import Name
+from dynamo_ray.langgraph.records import CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.serializing import Channels, Typed
 from dynamo_ray.langgraph.snapshot import StaleSnapshotError
 from dynamo_ray.langgraph.thread import Attempts, State, Thread, random_name
-from dynamo_ray.langgraph.turn import Turn, busy, current_turn
-
-Name = tuple[str, str]  # a checkpoint's namespace and id
+from dynamo_ray.langgraph.turn import Turn, busy
 
 # The checkpoint that ends a step follows the step's last writes at once. They wait this long for
 # it, so that one commit stores both.
 LINGER_S = 0.002
+
+_IMPORTED = id_for_now()[-12:]  # random
+_graph_runs: WeakValueDictionary[str, Run] = WeakValueDictionary()
+_last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
 
 @dataclass
@@ -42,19 +50,22 @@ class Run:
     It may be used by several threads or tasks. Once a commit has failed, all later ones fail.
     """
 
-    def __init__(self, thread: Thread, is_graph: bool = False) -> None:
-        self.thread, self.is_graph = thread, is_graph
+    def __init__(self, thread: Thread, turn: Turn | None) -> None:
+        self.thread, self._turn = thread, turn
         self.open_answer: OpenAnswer | None = None
-        self.activity = Activity()
-        self._id = random_name()
-        self._turn: Turn | None = None
+        self.activity = Activity.of(thread)
+        self._id = _process_name() + random_name()
+        self._began = id_for_now()
+        self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
+        self._predecessor = ""  # the run that its caller began before it
         self._state: State | None = None
         self._seen: Position | None = None
         self._has_claimed = self._has_cleaned_up = False
         self._has_delta_channels = False
         self._failure: DynamoError | None = None
-        # By namespace: the latest checkpoint that has large values, and its channels' versions.
-        self._reusable: dict[str, tuple[CheckpointEntry, Mapping[str, Any]]] = {}
+        # By namespace: the id of the latest checkpoint, its channels' versions, and their values.
+        self._reusable: dict[str, tuple[str, Mapping[str, Any], Channels]] = {}
+        self._last_reads: list[tuple[str, str | None]] = []  # None if the namespace was empty
         self._committing = thread.connection.new_lock()
         self._mutex = threading.Lock()  # for the following, never held during a request
         self._queue: deque[Waiting] = deque()
@@ -62,39 +73,70 @@ class Run:
         # The page area in which each checkpoint was last known to exist; None while it is queued.
         self._known: dict[Name, str | None] = {}
 
-    @property
-    def has_read(self) -> bool:
-        return self._state is not None
+    def begin(self) -> Run:
+        """Note that this is the run of a graph, which the current task or thread is starting."""
+        self._driver, self.activity.latest_run = ref(_current_driver()), self._id
+        _graph_runs[self._id], self._predecessor = self, _last_begun.get()
+        _last_begun.set(self._id)
+        return self
 
-    def observe(self, state: State, checkpoint: CheckpointEntry | None) -> None:
+    def follow(self, previous: Run) -> None:
+        """Adopt a direct caller's previous read: `update_state` may read twice before it writes."""
+        for namespace, checkpoint_id in previous._last_reads[-1:]:
+            if checkpoint_id is not None:
+                self._last_reads.append((namespace, checkpoint_id))
+                self._known[namespace, checkpoint_id] = previous._known[namespace, checkpoint_id]
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether this process has since begun another run of a graph on the thread."""
+        return self.activity.latest_run != self._id
+
+    def knows_to_be_over(self, run_id: str) -> bool:
+        """Return whether another run has certainly ended, or was left for this one."""
+        if not run_id.startswith(_process_name()):
+            return not run_id  # a turn has ended it
+        other = _graph_runs.get(run_id)
+        driver = None if other is None else other._driver()
+        if isinstance(driver, threading.Thread) and not driver.is_alive():
+            return True
+        is_done = isinstance(driver, asyncio.Task) and driver.done()
+        return is_done or driver in (None, self._driver()) or run_id == self._predecessor
+
+    def has_seen(self, namespace: str, checkpoint_id: str | None) -> bool:
+        """Return whether the run has read or put a checkpoint, or for None has found none."""
+        name = namespace, checkpoint_id
+        return name in self._known or name in self._last_reads
+
+    def has_made(self, entry: CheckpointEntry, is_from_graph: bool) -> bool:
+        """Return whether a checkpoint is a new one, as opposed to one imported or put again."""
+        continues = is_from_graph or (entry.namespace, entry.parent) in self._last_reads
+        is_new = entry.id > self._began and (entry.namespace, entry.id) not in self._known
+        return is_new and continues and (is_from_graph or entry.parent is not None)
+
+    def observe(self, state: State, namespace: str, checkpoint_id: str | None) -> None:
         """Record what the run has read. Its first read is the one that it must continue."""
         with self._mutex:
             if self._state is None:
                 self._state, self._seen = state, position_of(state.head)
-                self._turn = current_turn(self.thread)
-            if checkpoint is not None:
-                self._known[checkpoint.namespace, checkpoint.id] = state.head.page_area
+            self._last_reads = [*self._last_reads[-1:], (namespace, checkpoint_id)]
+            if checkpoint_id is not None:
+                self._known[namespace, checkpoint_id] = state.head.page_area
 
-    def offer_for_reuse(self, checkpoint: CheckpointEntry, versions: Mapping[str, Any]) -> None:
-        """Remember a stored checkpoint's large values, so that its child can share them."""
-        if checkpoint.channels:
-            self._reusable[checkpoint.namespace] = checkpoint, dict(versions)
+    def offer_for_reuse(
+        self, entry: CheckpointEntry, versions: Mapping[str, Any], small: Mapping[str, Typed]
+    ) -> None:
+        """Remember a stored checkpoint's values, so that its child can share them."""
+        self._reusable[entry.namespace] = entry.id, dict(versions), Channels(small, entry.channels)
 
-    def reusable(
-        self, namespace: str, parent: str | None, versions: Mapping[str, Any]
-    ) -> dict[str, Body]:
-        """Return the parent's large values of those channels that still have the same version.
+    def reusable(self, namespace: str, parent: str | None, versions: Mapping[str, Any]) -> Channels:
+        """Return the parent's values of those channels that still have the same version.
 
         Only the parent qualifies, because two branches may give one version different values.
         """
-        checkpoint, old_versions = self._reusable.get(namespace, (None, {}))
-        if checkpoint is None or checkpoint.id != parent:
-            return {}
-        return {
-            name: body
-            for name, body in checkpoint.channels.items()
-            if name in versions and versions[name] == old_versions.get(name)
-        }
+        checkpoint_id, old, channels = self._reusable.get(namespace, ("", {}, Channels({}, {})))
+        same = {name for name, version in versions.items() if version == old.get(name)}
+        return channels.only(same if checkpoint_id == parent else ())
 
     async def check_turn(self, head: Head) -> None:
         """Raise an error if the run's turn is over, or if the thread is held by another."""
@@ -108,7 +150,7 @@ class Run:
                 raise self._turn.lost()
         elif head.turn or (head.is_empty and self.thread.ttl_s):
             if await self.thread.turn_holder():
-                raise busy(self.thread.id)
+                raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
         """Make all further writes of the run fail."""
@@ -125,7 +167,7 @@ class Run:
         await self._commit_through(last)
         return cast(CheckpointEntry, waiting.entry)
 
-    async def add_writes(self, entry: WritesEntry, may_end_step: bool) -> None:
+    async def add_writes(self, entry: WritesEntry, is_from_graph: bool, may_end_step: bool) -> None:
         """Commit a task's writes, or keep them until their checkpoint arrives.
 
         A graph may run ahead of its checkpoints. Writes are of no use without theirs, and would
@@ -133,12 +175,13 @@ class Run:
         """
         name = entry.namespace, entry.id
         with self._mutex:
-            if self.is_graph and name not in self._known and self._failure is None:
+            is_ahead = is_from_graph and entry.id > self._began and name not in self._known
+            if is_ahead and self._failure is None:
                 self._early.setdefault(name, []).append(entry)
                 return
             last = self._enqueue(Waiting(entry))
         # With delta channels, LangGraph holds the checkpoint back until the writes are stored.
-        if self.is_graph and may_end_step and not self._has_delta_channels:
+        if is_from_graph and may_end_step and not self._has_delta_channels:
             async with self._committing():  # the next checkpoint comes only after the previous one
                 is_done = last.is_done
             if not is_done:
@@ -175,7 +218,7 @@ class Run:
     async def _commit_queue(self) -> None:
         """Commit the first entries of the queue."""
         if self._state is None:
-            self._state, self._turn = await self.thread.read(), current_turn(self.thread)
+            self._state = await self.thread.read()
         with self._mutex:
             drafts = [waiting.entry for waiting in self._queue]
         state, attempts = self._state, Attempts(self.thread)
@@ -199,7 +242,7 @@ class Run:
     async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
         """Try one commit. Return the thread's new state, and the entries that were stored."""
         await self._admit(state.head, drafts)
-        appended = paging.append(self._claimed(state.head), drafts)
+        appended = paging.append(self._claimed(state.head), await self._placed(state.head, drafts))
         if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
             # The head must say that this run may leave pieces behind before it writes any.
             state = await self.thread.commit(
@@ -214,6 +257,7 @@ class Run:
                 entries=(*head.entries, *appended.entries),
                 entry_count=grown.entry_count,
                 value_count=grown.value_count,
+                is_unordered=grown.is_unordered,
             )
 
         state = await self.thread.commit(state, change, appended.values)
@@ -225,6 +269,18 @@ class Run:
                 if isinstance(entry, CheckpointEntry):
                     self._known[entry.namespace, entry.id] = appended.head.page_area
         return state, appended.entries
+
+    async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
+        """Clear the first draft's `is_unordered` if it belongs at the end of the log after all."""
+        first = drafts[0]
+        if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
+            return drafts
+        snapshot = self.thread.snapshot(head, first.namespace)
+        latest = await snapshot.latest()
+        ids = filter(None, (first.id, first.parent))
+        stored = [one for one in ids if await snapshot.find(first.namespace, one)]
+        is_next = ordering.is_next(first, latest, stored)
+        return [first._replace(is_unordered=not is_next), *drafts[1:]]
 
     def _claimed(self, head: Head) -> Head:
         if head.writer == self._id:
@@ -258,3 +314,12 @@ class Run:
                 if parent is None or parent.is_hidden:
                     return False
         return True
+
+
+def _process_name() -> str:
+    return f"{_IMPORTED}{os.getpid():x}-"
+
+
+def _current_driver() -> object:
+    task = asyncio.current_task() if asyncio._get_running_loop() else None
+    return task or threading.current_thread()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import math
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -24,17 +24,23 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph import admission, garbage, history, rewriting, serializing
-from dynamo_ray.langgraph.activity import settle_interrupted
-from dynamo_ray.langgraph.admission import INTERRUPT, NULL_TASK, RESUME, Refusal, Write
+from dynamo_ray.langgraph import activity, admission, garbage, history, rewriting, serializing
+from dynamo_ray.langgraph.activity import Activity
+from dynamo_ray.langgraph.admission import ERROR, INTERRUPT, NULL_TASK, RESUME, Refusal
 from dynamo_ray.langgraph.answers import OpenAnswer
-from dynamo_ray.langgraph.connection import connection_to
+from dynamo_ray.langgraph.connection import Work, connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
 from dynamo_ray.langgraph.history import Listing, Query
 from dynamo_ray.langgraph.layout import check_prefix
 from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry
 from dynamo_ray.langgraph.run import Run
-from dynamo_ray.langgraph.runs import Runs, ThreadIdOfRun, is_nested, writes_only_at_exit
+from dynamo_ray.langgraph.runs import (
+    Runs,
+    check_langgraph,
+    forget_read,
+    is_nested,
+    writes_only_at_exit,
+)
 from dynamo_ray.langgraph.serializing import Decoder
 from dynamo_ray.langgraph.snapshot import Snapshot
 from dynamo_ray.langgraph.thread import State, Thread, Threads
@@ -60,6 +66,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         serde: SerializerProtocol | None = None,
     ) -> None:
         super().__init__(serde=serde)
+        check_langgraph()
         if ttl_s is not None:
             _check_lifetime(ttl_s)
         # LangGraph makes shallow copies of a checkpointer, which share these objects.
@@ -78,13 +85,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         _check_lifetime(ttl_s)
         if not isinstance(wait_s, int | float) or not wait_s >= 0:
             raise BadRequestError(f"wait_s must be 0 or more seconds, not {wait_s!r}")
-        thread = self._threads.named(thread_id)
-
-        async def settle() -> None:
-            for run in self._runs.on(thread):
-                await run.activity.settle(self._connection.sleep)
-
-        return Turn(thread, ttl_s, wait_s, settle)
+        return Turn(self._threads.named(thread_id), ttl_s, wait_s)
 
     def get_next_version(self, current: int | float | str | None, channel: None) -> Any:
         """Count a channel's versions from 1, or continue the text that other checkpointers use."""
@@ -96,47 +97,49 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that the config names, or else the latest of its namespace."""
-        return self._connection.run(self._get_tuple(config, self._begin(config)))
+        self._settle(config)
+        return self._connection.run(self._get_tuple(config))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return await self._connection.arun(self._get_tuple(config, self._begin(config)))
+        await self._asettle(config)
+        return await self._connection.arun(self._get_tuple(config))
 
-    def _begin(self, config: RunnableConfig) -> Sequence[Run]:
-        return self._runs.begin(self._address(config)[0], config["configurable"])
-
-    async def _get_tuple(
-        self, config: RunnableConfig, earlier: Sequence[Run]
-    ) -> CheckpointTuple | None:
-        if earlier:  # this may be the answer to an interrupt that one of them is still storing
-            await settle_interrupted([run.activity for run in earlier], self._connection.sleep)
+    def _get_tuple(self, config: RunnableConfig) -> Work[CheckpointTuple | None]:
         thread, namespace, checkpoint_id = self._address(config)
-        run = self._runs.for_reading(thread, config["configurable"])
-        starts_graph = run.is_graph and not is_nested(config["configurable"])
+        configurable = config["configurable"]
+        run = self._runs.for_reading(thread, configurable)
+        invocation = self._runs.invocation(thread, configurable)
+        starts_graph = bool(invocation and not invocation.caller and not is_nested(configurable))
 
         async def read(state: State) -> CheckpointTuple | None:
             snapshot = thread.snapshot(state.head, namespace)
             entry = await history.select(snapshot, namespace, checkpoint_id)
-            entries = [] if entry is None else [entry]
-            tuples = await history.load_tuples(self.serde, snapshot, entries, ThreadIdOfRun.of(run))
-            run.observe(state, entry)
+            tuples = await history.load_tuples(self.serde, snapshot, [entry] if entry else [])
+            run.observe(state, namespace, entry.id if entry else None)
             if starts_graph:
                 await run.check_turn(state.head)
             if entry is None:
                 return None
-            run.offer_for_reuse(entry, tuples[0].checkpoint["channel_versions"])
+            small = Decoder(self.serde, snapshot).small_channels(entry)
+            run.offer_for_reuse(entry, tuples[0].checkpoint["channel_versions"], small)
             if starts_graph and (checkpoint_id is None or entry is await snapshot.latest()):
-                writes = Decoder(self.serde, snapshot).writes(entry)
-                self._note_answer(run, config, tuples[0], writes)
+                self._note_answer(run, config, tuples[0], snapshot, entry)
             if run.open_answer is not None:
                 run.open_answer.on_read(namespace, entry.id, tuples[0].pending_writes or ())
             return tuples[0]
 
-        return await thread.reading(read)
+        return thread.reading(read)
 
     def _note_answer(
-        self, run: Run, config: RunnableConfig, found: CheckpointTuple, writes: Sequence[Write]
+        self,
+        run: Run,
+        config: RunnableConfig,
+        found: CheckpointTuple,
+        snapshot: Snapshot,
+        entry: CheckpointEntry,
     ) -> None:
         """Watch the run's use of the answer that it has found, or withhold that answer from it."""
+        writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:
             return
@@ -146,7 +149,10 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         if is_unwatched or admission.is_outdated(answer, writes):
             del found.pending_writes[writes.index(answer)]
         elif is_open:
-            run.open_answer = OpenAnswer(self.serde, answer.value)
+            asked = admission.last_stop(writes)
+            has_work = admission.has_work_since_answer(head, snapshot.writes_of(entry), asked)
+            is_binding = has_work and not run.knows_to_be_over(head.writer)
+            run.open_answer = OpenAnswer(self.serde, answer.value, is_binding)
 
     def list(
         self,
@@ -157,6 +163,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
         """Yield the matching checkpoints thread by thread, each thread's newest first."""
+        self._settle(config)
         listing = self._listing(config, filter, before, limit)
         while batch := self._connection.run(listing.next_batch()):
             yield from batch
@@ -169,6 +176,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
+        await self._asettle(config)
         listing = self._listing(config, filter, before, limit)
         while batch := await self._connection.arun(listing.next_batch()):
             for one in batch:
@@ -189,11 +197,14 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             (before or {}).get("configurable", {}).get("checkpoint_id") or None,
             metadata or {},
         )
+        invocation = None
+        if query.thread_id is not None:
+            invocation = self._runs.invocation(self._threads.named(query.thread_id), wanted)
 
-        def on_read(thread: Thread, state: State, entry: CheckpointEntry) -> None:
+        def on_read(state: State, entry: CheckpointEntry) -> None:
             # A subgraph that is replayed continues a checkpoint that it has listed.
-            if run := self._runs.of_invocation(thread, wanted):
-                run.observe(state, entry)
+            if invocation is not None:
+                invocation.run.observe(state, entry.namespace, entry.id)
 
         return Listing(self.serde, self._threads, query, limit, on_read)
 
@@ -208,22 +219,23 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     ) -> Mapping[str, DeltaChannelHistory]:
         return await self._connection.arun(self._delta_history(config, channels))
 
-    async def _delta_history(
+    def _delta_history(
         self, config: RunnableConfig, channels: Sequence[str]
-    ) -> Mapping[str, DeltaChannelHistory]:
+    ) -> Work[Mapping[str, DeltaChannelHistory]]:
         thread, namespace, checkpoint_id = self._address(config)
+        reader = self._runs.that_has_seen(thread, config["configurable"], namespace, checkpoint_id)
 
         async def read(state: State) -> Mapping[str, DeltaChannelHistory]:
             snapshot = thread.snapshot(state.head, namespace)
             entry = await history.select(snapshot, namespace, checkpoint_id)
             if entry is not None:
                 return await history.delta_history(self.serde, snapshot, entry, channels)
-            if isinstance(config["configurable"]["thread_id"], ThreadIdOfRun):
+            if checkpoint_id is not None and reader is not None:
                 # The caller has just read this checkpoint, and must not take its channels as empty.
                 raise ThreadMovedOnError(thread.id, Refusal.PRUNED.value)
             return {channel: {"writes": []} for channel in channels}
 
-        return await thread.reading(read)
+        return thread.reading(read)
 
     # ---- writing
 
@@ -235,8 +247,9 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint. Raises a ThreadConflictError if the run is refused."""
-        with self._writing(config):
-            return self._connection.run(self._put(config, checkpoint, metadata, new_versions))
+        self._settle(config)
+        run, work = self._put(config, checkpoint, metadata, new_versions)
+        return run.activity.write(run.thread, work)
 
     async def aput(
         self,
@@ -245,22 +258,24 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        with self._writing(config):
-            work = self._put(config, checkpoint, metadata, new_versions)
-            return await self._connection.arun(work)
+        await self._asettle(config)
+        run, work = self._put(config, checkpoint, metadata, new_versions)
+        return await run.activity.awrite(run.thread, work)
 
-    async def _put(
+    def _put(
         self,
         config: RunnableConfig,
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
-    ) -> RunnableConfig:
+    ) -> tuple[Run, Work[RunnableConfig]]:
+        """Serialize a checkpoint before a node can change its values. Return how to store it."""
         thread, namespace, parent = self._address(config)
-        run = self._runs.for_writing(thread, config["configurable"])
+        run = self._runs.for_writing(thread, config["configurable"], namespace, parent)
+        invocation = self._runs.invocation(thread, config["configurable"])
         versions = checkpoint["channel_versions"]
         old_versions = {name: one for name, one in versions.items() if name not in new_versions}
-        draft = serializing.checkpoint_entry(
+        draft, small = serializing.checkpoint_entry(
             self.serde,
             namespace,
             parent,
@@ -268,8 +283,18 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             get_checkpoint_metadata(config, metadata),
             run.reusable(namespace, parent, old_versions),
         )
-        run.offer_for_reuse(await run.add_checkpoint(draft), versions)
-        return history.config_of(thread.id, namespace, checkpoint["id"])
+        if not run.has_made(draft, is_from_graph=invocation is not None):
+            draft = draft._replace(is_unordered=True)
+        elif invocation is not None:
+            run.activity.note_checkpoint(draft.id)
+            if namespace == ROOT:
+                invocation.newest = draft.id
+
+        async def store() -> RunnableConfig:
+            run.offer_for_reuse(await run.add_checkpoint(draft), versions, small)
+            return history.config_of(thread.id, namespace, draft.id)
+
+        return run, store()
 
     def put_writes(
         self,
@@ -279,8 +304,9 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         task_path: str = "",
     ) -> None:
         """Store all of a task's writes or none. Raises the same errors as `put`."""
-        with self._writing(config, writes):
-            self._connection.run(self._put_writes(config, writes, task_id, task_path))
+        self._settle(config)
+        run, work = self._put_writes(config, writes, task_id, task_path)
+        run.activity.write(run.thread, work)
 
     async def aput_writes(
         self,
@@ -289,73 +315,74 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         task_id: str,
         task_path: str = "",
     ) -> None:
-        with self._writing(config, writes):
-            await self._connection.arun(self._put_writes(config, writes, task_id, task_path))
+        await self._asettle(config)
+        run, work = self._put_writes(config, writes, task_id, task_path)
+        await run.activity.awrite(run.thread, work)
 
-    async def _put_writes(
+    def _put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str
-    ) -> None:
+    ) -> tuple[Run, Work[None]]:
         thread, namespace, checkpoint_id = self._address(config)
         if checkpoint_id is None:
             raise BadRequestError("writes belong to a checkpoint; put checkpoint_id in the config")
-        run = self._runs.for_writing(thread, config["configurable"])
-        if run.open_answer is not None:
+        run = self._runs.for_writing(thread, config["configurable"], namespace, checkpoint_id)
+        invocation = self._runs.invocation(thread, config["configurable"])
+        special = {channel: value for channel, value in writes if channel in WRITES_IDX_MAP}
+        if run.open_answer is not None and RESUME in special:
             task = namespace, checkpoint_id, task_id
-            for answers in (value for channel, value in writes if channel == RESUME):
-                if not run.open_answer.permits(task, answers):
-                    run.refuse(Refusal.ANSWERED)
-        if writes:
-            entry = serializing.writes_entry(
-                self.serde, namespace, checkpoint_id, writes, task_id, path
-            )
-            has_results = any(channel not in WRITES_IDX_MAP for channel, _ in writes)
-            await run.add_writes(entry, may_end_step=has_results and task_id != NULL_TASK)
+            if reason := run.open_answer.refusal(task, special[RESUME]):
+                run.refuse(reason)
+        if invocation is not None and namespace == ROOT and INTERRUPT in special:
+            invocation.interrupted.add(task_id)
+        # A cancelled node may be slow to end. The note of that must not refuse the next run.
+        is_late = isinstance(special.get(ERROR), asyncio.CancelledError) and run.is_followed
+        entry = serializing.writes_entry(
+            self.serde, namespace, checkpoint_id, writes, task_id, path
+        )
+        has_results = any(channel not in special for channel, _ in writes) and task_id != NULL_TASK
 
-    def _writing(
-        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]] = ()
-    ) -> AbstractContextManager[None]:
-        run = self._runs.of_invocation(self._address(config)[0], config["configurable"])
-        interrupts = any(channel == INTERRUPT for channel, _ in writes)
-        return nullcontext() if run is None else run.activity.writing(interrupts)
+        async def store() -> None:
+            if writes and not (invocation and is_late):
+                await run.add_writes(entry, invocation is not None, may_end_step=has_results)
+
+        return run, store()
 
     # ---- deleting and copying
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread with all its keys. A run that is continuing it is refused."""
-        self._connection.run(rewriting.delete(self._threads.named(thread_id)))
+        self._connection.run(rewriting.delete(self._settled(thread_id)))
 
     async def adelete_thread(self, thread_id: str) -> None:
-        await self._connection.arun(rewriting.delete(self._threads.named(thread_id)))
+        thread = await self._asettled(thread_id)
+        await Activity.of(thread).awrite(thread, rewriting.delete(thread))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy a thread with its history. Raises ThreadConflictError unless the target is empty."""
-        self._connection.run(self._copy_thread(source_thread_id, target_thread_id))
+        source, target = self._settled(source_thread_id), self._settled(target_thread_id)
+        self._connection.run(rewriting.copy(source, target))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        await self._connection.arun(self._copy_thread(source_thread_id, target_thread_id))
-
-    async def _copy_thread(self, source: str, target: str) -> None:
-        await rewriting.copy(self._threads.named(source), self._threads.named(target))
+        source = await self._asettled(source_thread_id)
+        target = await self._asettled(target_thread_id)
+        await Activity.of(target).awrite(target, rewriting.copy(source, target))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Keep the latest checkpoint of each namespace ("keep_latest"), or nothing ("delete")."""
-        self._connection.run(self._prune(thread_ids, strategy))
+        for thread_id in _ids_to_prune(thread_ids, strategy):
+            if strategy == "delete":
+                self.delete_thread(thread_id)
+            else:
+                activity.settle(thread := self._threads.named(thread_id))
+                self._connection.run(rewriting.prune(thread, _latest_only))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        await self._connection.arun(self._prune(thread_ids, strategy))
-
-    async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
-        if strategy not in ("keep_latest", "delete"):
-            raise BadRequestError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
-
-        async def latest(_: Snapshot, entries: builtins.list[Entry]) -> builtins.list[Entry]:
-            return garbage.latest_only(entries)
-
-        for thread in map(self._threads.named, _ids("thread_ids", thread_ids)):
+        for thread_id in _ids_to_prune(thread_ids, strategy):
             if strategy == "delete":
-                await rewriting.delete(thread)
+                await self.adelete_thread(thread_id)
             else:
-                await rewriting.prune(thread, latest)
+                await activity.asettle(thread := self._threads.named(thread_id))
+                await self._connection.arun(rewriting.prune(thread, _latest_only))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints whose metadata has one of these run ids. Reads all threads."""
@@ -390,6 +417,33 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         if busy is not None:
             raise busy
 
+    # ---- waiting for the writes of a run that was cancelled or left
+
+    def _settle(self, config: RunnableConfig | None) -> None:
+        if thread := self._newly_used(config):
+            activity.settle(thread)
+
+    async def _asettle(self, config: RunnableConfig | None) -> None:
+        if thread := self._newly_used(config):
+            await activity.asettle(thread)
+
+    def _newly_used(self, config: RunnableConfig | None) -> Thread | None:
+        configurable = (config or {}).get("configurable", {})
+        if configurable.get("thread_id") is None:
+            return None
+        thread = self._threads.named(configurable["thread_id"])
+        return None if self._runs.is_under_way(thread, configurable) else thread
+
+    def _settled(self, thread_id: Any) -> Thread:
+        forget_read(thread := self._threads.named(thread_id))
+        activity.settle(thread)
+        return thread
+
+    async def _asettled(self, thread_id: Any) -> Thread:
+        forget_read(thread := self._threads.named(thread_id))
+        await activity.asettle(thread)
+        return thread
+
     def _address(self, config: RunnableConfig) -> tuple[Thread, str, str | None]:
         """Return the thread, the namespace and the checkpoint id that a config names."""
         configurable = config.get("configurable", {})
@@ -398,6 +452,16 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             configurable.get("checkpoint_ns") or ROOT,
             configurable.get("checkpoint_id") or None,
         )
+
+
+async def _latest_only(_: Snapshot, entries: list[Entry]) -> list[Entry]:
+    return garbage.latest_only(entries)
+
+
+def _ids_to_prune(thread_ids: Sequence[Any], strategy: str) -> list[str]:
+    if strategy not in ("keep_latest", "delete"):
+        raise BadRequestError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
+    return _ids("thread_ids", thread_ids)
 
 
 def _ids(name: str, ids: Sequence[Any]) -> list[str]:

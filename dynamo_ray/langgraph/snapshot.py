@@ -6,6 +6,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
+from dynamo_ray.langgraph import ordering
 from dynamo_ray.langgraph.connection import Connection
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound
@@ -45,16 +46,43 @@ class Snapshot:
         self._writes: dict[tuple[str, str], list[WritesEntry]] = {}
         self._upcoming: list[int] = []  # a heap of the negated numbers that `older` has yet to pass
         self._values: dict[Large, bytes] = {}
+        # Only for a log that is out of order: the sort keys, and what `older` has yet to return.
+        self._ranks: dict[ordering.Name, ordering.Rank] = {}
+        self._sorted: list[CheckpointEntry] | None = None
         self._add(entry for entry in head.entries if namespace in (None, entry.namespace))
 
     async def latest(self) -> CheckpointEntry | None:
-        """Return the checkpoint that was put last, whatever the clock of its writer said."""
+        """Return the last checkpoint of the history, whatever the clock of its writer said."""
         visible = [one for one in self._checkpoints.values() if not one.is_hidden]
-        found = visible if visible and not self._has_read_pages else await self.older(1)
-        return max(found, key=lambda one: one.number, default=None)
+        found = visible if visible and not self._has_read_pages else await self._older_in_log(1)
+        last = max(found, key=lambda one: one.number, default=None)
+        return (await self._sort())[-1] if last is not None and last.is_unordered else last
 
     async def older(self, most: int) -> list[CheckpointEntry]:
         """Return the next visible checkpoints, newest first; none when all have been returned."""
+        if not self.head.is_unordered:
+            return await self._older_in_log(most)
+        left = await self._sort()
+        return [left.pop() for _ in range(min(most, len(left)))]
+
+    def is_before(self, entry: CheckpointEntry, other: CheckpointEntry) -> bool:
+        """Return whether a checkpoint that `older` has returned is older than another."""
+        if not self.head.is_unordered:
+            return entry.number < other.number
+        return self._place(entry) < self._place(other)
+
+    def _place(self, entry: CheckpointEntry) -> tuple[ordering.Rank, str, str]:
+        name = entry.namespace, entry.id
+        return self._ranks.get(name, (entry.id, 0)), entry.id, entry.namespace
+
+    async def _sort(self) -> list[CheckpointEntry]:
+        if self._sorted is None:
+            self._ranks = ordering.ranks(await self.all_entries())
+            visible = [one for one in self._checkpoints.values() if not one.is_hidden]
+            self._sorted = sorted(visible, key=self._place)
+        return self._sorted
+
+    async def _older_in_log(self, most: int) -> list[CheckpointEntry]:
         found: list[CheckpointEntry] = []
         while len(found) < most:
             at_hand = -self._upcoming[0] if self._upcoming else 0

@@ -1,12 +1,9 @@
-"""LangGraph's store interface, for memory that outlives a thread. Each item is one exact key."""
+"""LangGraph's store interface, for memory that outlives a thread."""
 
 from __future__ import annotations
 
-import json
-import math
+import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import (
     BaseStore,
@@ -22,41 +19,19 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
-from dynamo_ray.errors import BadRequestError, OverloadedError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.langgraph import layout, matching
-from dynamo_ray.langgraph.connection import CALL_KEYS, Backoff, connection_to
-from dynamo_ray.langgraph.records import FORMAT, check_format
+from dynamo_ray.langgraph.activity import POLL_S
+from dynamo_ray.langgraph.connection import CALL_KEYS, connection_to
+from dynamo_ray.langgraph.items import Items, Stored
 
-AnyItem = TypeVar("AnyItem", Item, SearchItem)
-
-# An item is stored for this multiple of its lifetime, so that only some reads have to renew it.
-LIFETIME_MARGIN = 1.1
 FILTER_BATCH = 100
 
 
-class Stored(NamedTuple):
-    """An item as it was read: its key, its decoded JSON, and the key's version and lifetime."""
-
-    key: bytes
-    fields: dict[str, Any]
-    version: int
-    left_s: float | None
-
-    def as_item(self, kind: type[AnyItem]) -> AnyItem:
-        return kind(
-            namespace=tuple(self.fields["namespace"]),
-            key=self.fields["key"],
-            value=self.fields["value"],
-            created_at=datetime.fromisoformat(self.fields["created_at"]),
-            updated_at=datetime.fromisoformat(self.fields["updated_at"]),
-        )
-
-
 class DynamoRayStore(BaseStore):
-    """A LangGraph store that keeps JSON items in exact keys, with either kind of client.
+    """A LangGraph store that keeps items in exact keys, with either kind of client.
 
     All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
     with a filter reads at most `max_scanned` items. There is no semantic search: a search with a
@@ -77,21 +52,44 @@ class DynamoRayStore(BaseStore):
         if ttl is not None and not isinstance(ttl, Mapping):
             raise WrongTypeError(f"ttl must be a TTLConfig; pass {{'default_ttl': {ttl!r}}}")
         self._connection = connection_to(client)
+        self._items = Items(self._connection)
+        self._cancelled: set[object] = set()  # one for each batch that goes on without its caller
         self._prefix = layout.check_prefix(prefix)
         self._max_scanned, self._ignore_query = max_scanned, ignore_query
         self.ttl_config = ttl
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
         """Perform the reads among the operations, and then the last write to each item."""
-        return self._connection.run(self._batch(list(ops)))
+        return self._connection.run(self._batch(list(ops), list(self._cancelled)))
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
-        return await self._connection.arun(self._batch(list(ops)))
+        batch, earlier, has_ended = list(ops), list(self._cancelled), False
+        token = object()
 
-    async def _batch(self, ops: Sequence[Op]) -> list[Result]:
+        async def work() -> list[Result]:
+            nonlocal has_ended
+            try:
+                return await self._batch(batch, earlier)
+            finally:
+                has_ended = True
+                self._cancelled.discard(token)
+
+        try:
+            return await self._connection.arun(work())
+        except asyncio.CancelledError:
+            if any(isinstance(op, PutOp) for op in batch):
+                self._cancelled.add(token)
+            if has_ended:
+                self._cancelled.discard(token)
+            raise
+
+    async def _batch(self, ops: Sequence[Op], earlier: Sequence[object]) -> list[Result]:
+        # A put whose caller was cancelled goes on, and must not overwrite that caller's next one.
+        while self._cancelled.intersection(earlier):
+            await self._connection.sleep(POLL_S)
         for op in ops:
             validate_op_namespace(op)
-        found = await self._read(self._key(op) for op in ops if isinstance(op, GetOp))
+        found = await self._items.read(self._key(op) for op in ops if isinstance(op, GetOp))
         results: list[Result] = []
         refreshed: list[Stored] = []
         puts: dict[bytes, PutOp] = {}
@@ -111,52 +109,13 @@ class DynamoRayStore(BaseStore):
                 results.append(None)
             else:
                 raise WrongTypeError(f"{op!r} is not an operation of LangGraph's stores")
-        await self._refresh(refreshed)
-        await self._write({key: op for key, op in puts.items() if op.value is not None})
-        await self._connection.delete_many(key for key, op in puts.items() if op.value is None)
+        await self._items.refresh(refreshed)
+        await self._items.write({key: op for key, op in puts.items() if op.value is not None})
+        await self._items.delete([key for key, op in puts.items() if op.value is None])
         return results
 
     def _key(self, op: GetOp | PutOp) -> bytes:
-        return layout.item_key(self._prefix, op.namespace, op.key)
-
-    async def _read(self, keys: Iterable[bytes]) -> dict[bytes, Stored]:
-        """Return the items that exist, in the order of `keys`."""
-        wanted = dict.fromkeys(keys)
-        found = await self._connection.get_many(wanted)
-        items = {}
-        for key in wanted:
-            if key in found:
-                fields = json.loads(found[key].value or b"")
-                check_format(fields.get("format"))
-                items[key] = Stored(key, fields, found[key].version, found[key].left_s)
-        return items
-
-    async def _write(self, puts: Mapping[bytes, PutOp]) -> None:
-        """Write items. Each is read first and written conditionally, to keep its creation time."""
-        backoff = Backoff(self._connection)
-        while puts:
-            old = await self._read(puts)
-            versions = {key: old[key].version if key in old else 0 for key in puts}
-            by_lifetime: dict[float | None, dict[bytes, bytes]] = {}
-            for key, op in puts.items():
-                by_lifetime.setdefault(_lifetime_s(op), {})[key] = _encode(op, old.get(key))
-            written: set[bytes] = set()
-            for ttl_s, items in by_lifetime.items():
-                stored_s = ttl_s and LIFETIME_MARGIN * ttl_s
-                written |= await self._connection.put_many(items, stored_s, versions)
-            puts = {key: op for key, op in puts.items() if key not in written}
-            if puts and not await backoff.pause():
-                raise OverloadedError(1, "other programs keep changing the same item")
-
-    async def _refresh(self, items: Iterable[Stored]) -> None:
-        """Renew the items that would otherwise expire within their lifetime from now."""
-        by_lifetime: dict[float, dict[bytes, int]] = {}
-        for item in items:
-            ttl_s = item.fields["ttl_s"]
-            if ttl_s is not None and item.left_s is not None and item.left_s < ttl_s:
-                by_lifetime.setdefault(ttl_s, {})[item.key] = item.version
-        for ttl_s, versions in by_lifetime.items():
-            await self._connection.renew_many(versions, LIFETIME_MARGIN * ttl_s, versions)
+        return layout.item_key(self._prefix, op.namespace, str(op.key))
 
     async def _search(self, op: SearchOp) -> list[Stored]:
         if op.query and not self._ignore_query:
@@ -165,16 +124,17 @@ class DynamoRayStore(BaseStore):
                 " or pass ignore_query=True to get items in the order of their keys"
             )
         end = _end_of_page(op)
-        prefix = layout.items_prefix(self._prefix, op.namespace_prefix)
-        if not op.filter:
+        labels, wanted = tuple(op.namespace_prefix), op.filter or {}
+        prefix = layout.items_prefix(self._prefix, labels)
+        if not wanted and len(prefix) <= layout.KEPT_BYTES:
             keys = await self._connection.keys(prefix, limit=end)
-            return list((await self._read(keys[op.offset :])).values())
-        matching.check_filter(op.filter)
+            return list((await self._items.read(keys[op.offset :])).values())
+        matching.check_filter(wanted)
         matches: list[Stored] = []
         after, scanned = None, 0
         while len(matches) < end:
             limit = min(max(FILTER_BATCH, scanned), CALL_KEYS, self._max_scanned - scanned)
-            keys = await self._connection.keys(prefix, after, max(limit, 1))
+            keys = await self._connection.keys(prefix[: layout.KEPT_BYTES], after, max(limit, 1))
             if not keys:
                 break
             after, scanned = keys[-1], scanned + len(keys)
@@ -183,18 +143,24 @@ class DynamoRayStore(BaseStore):
                     f"the filter would have to read more than {self._max_scanned:,} items;"
                     " search a longer namespace prefix, or raise max_scanned"
                 )
-            items = (await self._read(keys)).values()
-            matches += [i for i in items if matching.matches_filter(i.fields["value"], op.filter)]
+            matches += [
+                item
+                for item in (await self._items.read(keys)).values()
+                if item.namespace[: len(labels)] == labels
+                and matching.matches_filter(item.fields["value"], wanted)
+            ]
         return matches[op.offset : end]
 
     async def _list_namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
-        """List namespaces from the keys alone, skipping most items of the large ones."""
+        """List namespaces from the keys, skipping most items of the large ones."""
         end, conditions = _end_of_page(op), op.match_conditions or ()
         prefix = layout.items_prefix(self._prefix, matching.fixed_prefix(conditions))
         found: set[tuple[str, ...]] = set()
         after = None
-        while keys := await self._connection.keys(prefix, after, CALL_KEYS):
-            for namespace in set(map(layout.namespace_of_item, keys)):
+        while keys := await self._connection.keys(prefix[: layout.KEPT_BYTES], after, CALL_KEYS):
+            hashed = await self._items.read_without_values(k for k in keys if layout.HASH_MARK in k)
+            named = {layout.namespace_of_item(key) for key in keys if layout.HASH_MARK not in key}
+            for namespace in named | {item.namespace for item in hashed.values()}:
                 if all(matching.matches_namespace(namespace, one) for one in conditions):
                     found.add(namespace[: op.max_depth])
             after = layout.after_items_beside(keys[-1])
@@ -205,30 +171,3 @@ def _end_of_page(op: SearchOp | ListNamespacesOp) -> int:
     if op.limit < 0 or op.offset < 0:
         raise BadRequestError(f"limit and offset must be 0 or more, not {op.limit} and {op.offset}")
     return op.offset + op.limit
-
-
-def _lifetime_s(op: PutOp) -> float | None:
-    if op.ttl is not None and not 0 < op.ttl < math.inf:
-        raise BadRequestError(f"ttl must be a positive number of minutes, not {op.ttl!r}")
-    return None if op.ttl is None else 60 * op.ttl
-
-
-def _encode(op: PutOp, old: Stored | None) -> bytes:
-    now = datetime.fromtimestamp(runtime.wall_s(), UTC).isoformat()
-    ttl_s = _lifetime_s(op)
-    try:
-        fields = {
-            "format": FORMAT,
-            "namespace": op.namespace,
-            "key": op.key,
-            "value": {**op.value} if op.value is not None else {},
-            "created_at": now if old is None else old.fields["created_at"],
-            "updated_at": now,
-            "ttl_s": ttl_s,
-        }
-        text = json.dumps(fields, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    except (TypeError, ValueError) as error:
-        raise WrongTypeError(
-            f"the item {op.key[:100]!r} is not a JSON object ({error}); convert its value first"
-        ) from error
-    return text.encode("utf-8", "surrogatepass")

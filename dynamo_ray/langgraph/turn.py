@@ -7,36 +7,42 @@ the next holder replaces it, so a paused holder cannot commit even if its clock 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import inspect
+import os
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from types import FrameType
+from typing import Any
+from weakref import WeakValueDictionary
 
 from dynamo_ray import runtime
 from dynamo_ray.errors import BadRequestError, DynamoError
+from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import end_epoch
 from dynamo_ray.langgraph.errors import ThreadBusyError, TurnLostError
 from dynamo_ray.langgraph.thread import Attempts, Thread, random_name
 
 RENEWALS_PER_LIFETIME = 3
 LONGEST_WAIT_S = 5.0  # a waiter that was cancelled notices it after this time
+BUSY = "is held by another turn; try again later, or wait with saver.turn(thread_id, wait_s=...)"
 
 # LangGraph copies the caller's context to all its threads and tasks.
 _entered: ContextVar[tuple[Turn, ...]] = ContextVar("dynamo_ray_turns", default=())
+_held: WeakValueDictionary[tuple[int, int, bytes], Turn] = WeakValueDictionary()  # by `_name`
 
 
 class Turn:
     """A lease on one thread, for a single `with` or `async with`. See `DynamoRaySaver.turn`."""
 
-    def __init__(
-        self, thread: Thread, ttl_s: float, wait_s: float, settle: Callable[[], Awaitable[None]]
-    ) -> None:
-        self._settle = settle  # waits for the writes that the turn's run has under way
+    def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
         self.token = random_name()
         self._thread, self._ttl_s, self._wait_s = thread, ttl_s, wait_s
-        self._connection = thread.connection
+        self._connection, self._activity = thread.connection, Activity.of(thread)
         self._deadline = float("-inf")  # the lease lasts at least until then
-        self._is_used = self._is_over = False
+        self._is_used = self._is_over = self._is_left = self._is_waiting = False
         self._stop_renewing: Callable[[], object] = lambda: None
+        self._generators: list[FrameType] = []  # those in which the `with` block lies
 
     @property
     def is_held(self) -> bool:
@@ -58,69 +64,94 @@ class Turn:
 
     def __enter__(self) -> Turn:
         self._use()
+        self._activity.settle(self._thread)
         self._connection.run(self._begin())
-        _entered.set((*_entered.get(), self))
+        self._enter()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._leave()
-        self._connection.run(self._finish())
+        try:
+            if self.is_held:
+                self._activity.settle(self._thread)
+        finally:
+            self._connection.run(self._release())
 
     async def __aenter__(self) -> Turn:
         self._use()
+        await self._activity.asettle()
+        beginning = asyncio.ensure_future(self._connection.arun(self._begin(), is_slow=True))
         try:
-            await self._connection.arun(self._begin(), is_slow=True)
+            await runtime.shielded(beginning)
         except asyncio.CancelledError:
             self._is_over = True
-            await self.__aexit__()
+            # A waiter notices this late, but holds nothing for which the next run must wait.
+            self._activity.end_turn(self._finish(None if self._is_waiting else beginning))
             raise
-        _entered.set((*_entered.get(), self))
+        self._enter()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._leave()
-        await self._connection.arun(self._finish())
+        # AnyIO cancels every wait of a cancelled block, and the turn must end all the same.
+        await runtime.shielded(self._activity.end_turn(self._finish()))
 
     def _use(self) -> None:
         if self._is_used:
             raise BadRequestError("a turn can be entered only once; call saver.turn again")
         self._is_used = True
 
+    def _enter(self) -> None:
+        self._generators = list(_calling_generators())
+        _held[_name(self._thread)] = self
+        self._join()
+
+    def _join(self) -> None:
+        _entered.set((*(turn for turn in _entered.get() if not turn._is_left), self))
+
     def _leave(self) -> None:
+        self._is_left, self._generators = True, []
         _entered.set(tuple(turn for turn in _entered.get() if turn is not self))
 
     async def _begin(self) -> None:
-        await self._acquire()
+        version = await self._acquire()
         self._stop_renewing = self._connection.repeat(
             self._renew, self._ttl_s / RENEWALS_PER_LIFETIME
         )
         try:
+            # An earlier release grants the lease, but cannot renew it.
+            await self._connection.try_to_renew(self._thread.keys.turn, version, self._ttl_s)
             await self._fence()
             self.check()
         except BaseException:
             await self._release()
             raise
 
-    async def _acquire(self) -> None:
+    async def _acquire(self) -> int:
+        """Take the lease, and return the version of its key."""
         key, give_up = self._thread.keys.turn, runtime.monotonic() + self._wait_s
         while not self._is_over:
             asked = runtime.monotonic()
-            if await self._connection.put_if(key, self.token.encode(), 0, self._ttl_s) is None:
+            version = await self._connection.put_if(key, self.token.encode(), 0, self._ttl_s)
+            if version is None:
                 found = await self._connection.get(key)
                 if found.value != self.token.encode():
                     left_s = give_up - runtime.monotonic()
                     if found.found and left_s <= 0:
                         break
                     if found.found:
+                        self._is_waiting = True
                         await self._connection.wait(key, found.version, min(left_s, LONGEST_WAIT_S))
+                        self._is_waiting = False
                     continue
+                version = found.version
             self._deadline = asked + self._ttl_s
-            return
-        if current_turn(self._thread) is not None:
+            return version
+        if current_turn(self._thread, {}) is not None:
             raise ThreadBusyError(
                 self._thread.id, "is held by an enclosing turn; remove the inner saver.turn"
             )
-        raise busy(self._thread.id)
+        raise ThreadBusyError(self._thread.id, BUSY)
 
     async def _fence(self) -> None:
         """Put the token into the head, and thereby refuse all runs that began before."""
@@ -143,12 +174,14 @@ class Turn:
             elif await self._connection.renew_if(key, found.version, self._ttl_s):
                 self._deadline = asked + self._ttl_s
 
-    async def _finish(self) -> None:
+    async def _finish(self, beginning: asyncio.Future[None] | None = None) -> None:
         try:
+            if beginning is not None:
+                await asyncio.wait([beginning])
             if self.is_held:
-                await self._settle()
+                await self._activity.await_writes()
         finally:
-            await self._release()
+            await self._connection.arun(self._release())
 
     async def _release(self) -> None:
         self._is_over = True
@@ -163,16 +196,44 @@ class Turn:
                 await self._thread.finish_removal()
 
 
-def current_turn(thread: Thread) -> Turn | None:
-    """Return the turn on this thread within which the caller runs."""
-    for turn in _entered.get():
-        if turn._thread.keys.turn == thread.keys.turn and not turn._is_over:
-            return turn
+def current_turn(thread: Thread, configurable: Mapping[str, Any]) -> Turn | None:
+    """Return the turn on this thread within which the caller runs, or that its config names."""
+    for turn in (configurable.get("turn"), *_entered.get()):
+        if isinstance(turn, Turn) and turn._thread.keys.turn == thread.keys.turn:
+            if not turn._is_over:
+                return turn
+    # A server may resume a generator in a new context each time, as Starlette does.
+    turn = _held.get(_name(thread))
+    if turn and turn._generators and any(one in turn._generators for one in _calling_generators()):
+        turn._join()
+        return turn
     return None
 
 
-def busy(thread_id: str) -> ThreadBusyError:
+def busy(thread: Thread) -> ThreadBusyError:
+    """Return the error for a run outside the turn that holds the thread."""
+    turn = _held.get(_name(thread))
+    if turn is None or turn._is_left:
+        return ThreadBusyError(thread.id, BUSY)
     return ThreadBusyError(
-        thread_id,
-        "is held by another turn; try again later, or wait with saver.turn(thread_id, wait_s=...)",
+        thread.id,
+        "is held by another turn of this process, outside whose context this run began; try again"
+        ' later, or if the run belongs to it, put it in the config\'s "configurable" as "turn"',
     )
+
+
+def _name(thread: Thread) -> tuple[int, int, bytes]:
+    return os.getpid(), id(thread.connection.client), thread.keys.turn
+
+
+def _calling_generators() -> Iterator[FrameType]:
+    """Yield the generators on the stack of the current task or thread."""
+    frame, is_in_task = inspect.currentframe(), False
+    while frame := frame and frame.f_back:
+        flags = frame.f_code.co_flags
+        if flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+            yield frame
+        elif flags & inspect.CO_COROUTINE:
+            is_in_task = True
+        elif is_in_task:  # the event loop, which all tasks share
+            return

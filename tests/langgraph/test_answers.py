@@ -73,14 +73,14 @@ def test_run_that_writes_only_at_its_end_never_uses_the_answer_of_another(in_vir
     in_virtual_time(scenario)
 
 
-def test_open_answer_to_a_later_question_excludes_another_and_can_be_finished(in_virtual_time):
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["finished", "replaced by id"])
+def test_open_answer_to_a_later_question_can_be_finished_or_replaced(in_virtual_time, is_replaced):
     async def scenario(saver):
         graph = chain(saver, ask_twice)
         await graph.ainvoke({"log": []}, on())
         question = await answered_by_another_run(saver, graph, Command(resume="yes"))
-        with pytest.raises(ThreadMovedOnError, match="already has another answer"):
-            await graph.ainvoke(Command(resume={question: "B"}), on())
-        assert await graph.ainvoke(None, on()) == {"log": ["yes", "A"]}
+        message = Command(resume={question: "B"}) if is_replaced else None
+        assert await graph.ainvoke(message, on()) == {"log": ["yes", "B" if is_replaced else "A"]}
 
     in_virtual_time(scenario)
 

@@ -5,6 +5,7 @@ import pickle
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 
 import pytest
 from langgraph.graph import START, StateGraph
@@ -155,12 +156,12 @@ def test_of_two_answers_that_read_the_same_state_only_one_is_stored(saver, kind,
     assert b"loser" not in all_stored_bytes(saver)
 
 
-def test_other_answer_is_refused_while_the_first_is_being_worked_on(saver):
-    stored, refused = threading.Event(), threading.Event()
+def test_answer_that_is_being_worked_on_is_refused_once_another_has_taken_over(saver):
+    stored, overtaken = threading.Event(), threading.Event()
 
     def pay(state):
         answer = interrupt("pay?")
-        assert (refused if answer == "winner" else refusal_is_due).wait(PATIENCE_S)
+        assert answer == "winner" or overtaken.wait(PATIENCE_S)
         return {"log": [answer]}
 
     async def note_commit(name, args, send):
@@ -169,29 +170,20 @@ def test_other_answer_is_refused_while_the_first_is_being_worked_on(saver):
             stored.set()
         return result
 
-    refusal_is_due = threading.Event()
-
-    class Second(DynamoRaySaver):
-        def put_writes(self, *args, **options):
-            try:
-                super().put_writes(*args, **options)
-            finally:
-                refusal_is_due.set()
-
     graph = chain(saver, pay)
     graph.invoke({"log": []}, on())
     intercept(saver, note_commit)
-    second = chain(Second(saver._connection.client, prefix=saver._threads._prefix), pay)
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(graph.invoke, Command(resume="winner"), on())
+        first = pool.submit(graph.invoke, Command(resume="loser"), on())
         assert stored.wait(PATIENCE_S)
         try:
-            with pytest.raises(ThreadMovedOnError, match="already has another answer"):
-                second.invoke(Command(resume="loser"), on())
+            second = chain(twin(saver), pay).invoke(Command(resume="winner"), on())
         finally:
-            refused.set()
-        assert first.result() == {"log": ["winner"]}
-    assert b"loser" not in all_stored_bytes(saver)
+            overtaken.set()
+        with pytest.raises(ThreadMovedOnError, match="was continued by another run"):
+            first.result()
+    assert second == graph.get_state(on()).values == {"log": ["winner"]}
+    assert "loser" not in str(asyncio.run(contents(saver)))
 
 
 @pytest.mark.parametrize("again", [None, Command(resume=("yes", 1))], ids=["None", "same answer"])
@@ -267,12 +259,22 @@ def test_writes_wait_for_their_checkpoint_so_that_a_failed_run_leaves_none(saver
     assert b"orphan" not in all_stored_bytes(saver)
 
 
+def test_turn_in_a_synchronous_generator_covers_its_block_in_any_context(saver):
+    def body():
+        with saver.turn("t"):
+            yield "started"
+            yield from chain(saver, "a", chain(None, "b")).stream({"log": []}, on())
+
+    generator = body()
+    assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
+
+
 def test_turn_with_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
     renewed = threading.Event()
 
     async def note_renewal(name, args, send):
         result = await send()
-        if name == "renew":
+        if name == "renew" and threading.current_thread().name == "dynamo_ray.langgraph":
             renewed.set()
         return result
 

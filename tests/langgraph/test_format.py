@@ -1,13 +1,16 @@
-"""Data that was stored in format 1 must stay readable, and new data must keep that format.
+"""Data that was stored in an earlier release must stay readable, and formats must not change.
 
-tests/stored/langgraph/format1.json holds the keys that `write_sample` wrote when the format was
-introduced, with their values compressed. Never rewrite it; a new format gets a sample of its own.
+tests/stored/langgraph/ holds the keys that `write_sample` and `write_sample_2` wrote when their
+formats were introduced, with the values compressed. Never rewrite them; a new format gets a sample
+of its own.
 """
 
 import base64
 import json
 import zlib
+from datetime import date
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from langgraph.types import Command, interrupt
@@ -17,6 +20,11 @@ from tests.langgraph.harness import chain, checkpoint_of, delta_log, new_prefix,
 
 SAMPLE = Path(__file__).parents[1] / "stored" / "langgraph" / "format1.json"
 THREAD, LARGE = "trip/1", "x" * 1_200_000
+ITEMS_2 = {
+    "typed": {1: (date(2026, 1, 2), b"\xff"), "sets": [{2**70}, frozenset([UUID(int=7)])]},
+    "large": {"text": LARGE},
+    "long" * 300: {},
+}
 
 
 def graph_of(saver):
@@ -35,10 +43,46 @@ def write_sample(client):
     DynamoRayStore(client, prefix="sample").put(("users", "a/b"), "likes", {"tea": True})
 
 
+def write_sample_2(client):
+    """Write a thread with pages, newest checkpoint first, and items that are no plain JSON."""
+    saver, store = DynamoRaySaver(client, prefix="two"), DynamoRayStore(client, prefix="two")
+    for number in reversed(range(1, 9)):
+        checkpoint = checkpoint_of(text=str(number) * 6000) | {"id": str(number)}
+        saver.put(on(checkpoint_id=str(number - 1)), checkpoint, {}, {})
+    for key, value in ITEMS_2.items():
+        store.put(("a",), key, value)
+
+
+def read_sample(path):
+    stored = json.loads(path.read_text())
+    return {
+        key.encode("latin-1"): zlib.decompress(base64.b64decode(value))
+        for key, value in stored.items()
+    }
+
+
 @pytest.fixture(scope="module")
 def sample():
-    stored = json.loads(SAMPLE.read_text())
-    return {key: zlib.decompress(base64.b64decode(value)) for key, value in stored.items()}
+    return read_sample(SAMPLE)
+
+
+def test_sample_of_format_2_can_be_read(client):
+    client.exact.put_many(read_sample(SAMPLE.with_name("format2.json")))
+    saver, store = DynamoRaySaver(client, prefix="two"), DynamoRayStore(client, prefix="two")
+    assert saver.get(on())["channel_values"] == {"text": "8" * 6000}
+    assert [one.checkpoint["id"] for one in saver.list(on())] == list("87654321")
+    assert {item.key: item.value for item in store.search(("a",))} == ITEMS_2
+
+
+def test_what_needs_no_new_format_stays_readable_for_earlier_releases(client):
+    client.exact.delete_many(list(client.exact.keys("sample/")))
+    write_sample(client)
+    for key, found in client.exact.scan("sample/"):
+        if b"/head/" in key or b"/page/" in key:
+            assert records.unpack(found.value)[0] == 1
+        elif b"/item/" in key:
+            assert json.loads(found.value)["format"] == 1
+    client.exact.delete_many(list(client.exact.keys("sample/")))
 
 
 def test_sample_can_be_read_and_continued(client, sample):
@@ -54,16 +98,18 @@ def test_sample_can_be_read_and_continued(client, sample):
     assert (item.namespace, item.key, item.value) == (("users", "a/b"), "likes", {"tea": True})
 
 
-def test_heads_and_pages_are_still_written_as_in_the_sample(sample):
-    heads = [value for key, value in sample.items() if "/head/" in key]
-    pages = [value for key, value in sample.items() if "/page/" in key]
+@pytest.mark.parametrize("name", ["format1.json", "format2.json"])
+def test_heads_and_pages_are_still_written_as_in_the_sample(name):
+    sample = read_sample(SAMPLE.with_name(name))
+    heads = [value for key, value in sample.items() if b"/head/" in key]
+    pages = [value for key, value in sample.items() if b"/page/" in key]
     assert heads and [records.encode_head(records.decode_head(one)) for one in heads] == heads
     assert pages and [records.encode_page(records.decode_page(one)) for one in pages] == pages
 
 
 def test_unknown_format_is_neither_read_nor_overwritten(client):
-    prefix, future = new_prefix(), records.pack((2, {}))
-    client.exact.put_many({f"{prefix}/head/t": future, f"{prefix}/item/a/!k": b'{"format": 2}'})
+    prefix, future = new_prefix(), records.pack((3, {}))
+    client.exact.put_many({f"{prefix}/head/t": future, f"{prefix}/item/a/!k": b'{"format": 3}'})
     saver, store = DynamoRaySaver(client, prefix=prefix), DynamoRayStore(client, prefix=prefix)
     for call in (
         lambda: saver.get_tuple(on()),
@@ -71,5 +117,5 @@ def test_unknown_format_is_neither_read_nor_overwritten(client):
         lambda: saver.delete_thread("t"),
         lambda: store.put(("a",), "k", {}),
     ):
-        with pytest.raises(UnreadableDataError, match=r"has format 2.*upgrade dynamo-ray"):
+        with pytest.raises(UnreadableDataError, match=r"has format 3.*upgrade dynamo-ray"):
             call()

@@ -230,10 +230,7 @@ def test_branches_with_equal_channel_versions_keep_their_own_values(saver):
     base = saver.get_tuple(on()).config
     left = saver.put(base, checkpoint_of(2, big="l" * 9000), {}, {"big": 2})
     right = saver.put(base, checkpoint_of(2, big="r" * 9000), {}, {"big": 2})
-    same_run = {
-        "configurable": {**left["configurable"], "thread_id": base["configurable"]["thread_id"]}
-    }
-    child = saver.put(same_run, checkpoint_of(2, big="l" * 9000), {}, {})
+    child = saver.put(left, checkpoint_of(2, big="l" * 9000), {}, {})
     firsts = [saver.get(one)["channel_values"]["big"][0] for one in (left, right, child)]
     assert firsts == ["l", "r", "l"]
 
@@ -304,7 +301,7 @@ def test_import_without_the_extra_says_what_to_install():
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )
-    assert result.stderr.endswith("run: pip install 'dynamo-ray[langgraph]'\n")
+    assert result.stderr.endswith("run: pip install langgraph\n")
 
 
 def test_nodes_share_a_store_across_threads_with_a_blocking_client(saver, client):

@@ -1,18 +1,27 @@
 """The store, in virtual time. `test_saver.py` covers what differs for a blocking client."""
 
 import asyncio
+import dataclasses
+import enum
+from collections import OrderedDict
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from uuid import UUID
 
 import pytest
+from langchain_core.messages import AIMessage
 from langgraph.store.base import GetOp, InvalidNamespaceError, PutOp
 from langgraph.store.memory import InMemoryStore
 
-from dynamo_ray import BadRequestError, KeyTooLargeError, ValueTooLargeError
-from dynamo_ray.langgraph import DynamoRayStore
+from dynamo_ray import BadRequestError
+from dynamo_ray.langgraph import DynamoRayStore, UnreadableDataError, layout
 from dynamo_ray.langgraph.matching import matches_filter
 from tests.langgraph.harness import intercept, record_requests, serving
 from tests.server.loopback import run
 
 NAMESPACES = [("a",), ("a", "b"), ("a", "b", "c"), ("a/b",), ("ab",), ("a", "!x"), ("ü%2F", "b")]
+NAMESPACES += [("a", "l" * 990), ("a", "l" * 2000, "b"), ("a", "l" * 2000, "c"), ("\ud800" * 400,)]
 
 
 @pytest.fixture
@@ -33,12 +42,12 @@ def names(items):
 
 def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
     puts = [
-        PutOp(namespace, key, {"n": number, "tags": [key], "about": {"depth": len(namespace)}})
+        PutOp(namespace, key, {"n": number, "tags": (key,), "about": {"depth": len(namespace)}})
         for namespace in NAMESPACES
-        for number, key in enumerate(["b", "b/c", "!x"])
+        for number, key in enumerate(["b", "b/c", "!x", "", "\0.", "k" * 1100, "k" * 1101])
     ]
     filters = [None, {"n": 1}, {"n": {"$gte": 1, "$ne": 2}}, {"about": {"depth": {"$lt": 2}}}]
-    filters += [{"tags": ["b"]}, {"missing": None}, {"missing": 1}]
+    filters += [{"tags": ["b"]}, {"missing": None}, {"missing": 1}, {"$ref": None}]
     patterns = [{}, {"prefix": ("a",)}, {"prefix": ("*", "b")}, {"suffix": ("b", "*")}]
     patterns += [{"max_depth": 1}, {"prefix": ("a",), "suffix": ("c",)}, {"offset": 2, "limit": 3}]
 
@@ -65,6 +74,9 @@ def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
     [
         (2, 1, True),
         ("10", 9, True),
+        ("10", "9", True),
+        (2**70 + 1, 2**70, True),
+        (10**400, 1.0, True),
         ("2026-02", "2026-01", True),
         (None, 1, False),
         ("x", 1, False),
@@ -72,6 +84,105 @@ def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
 )
 def test_ordering_in_a_filter_never_raises(value, operand, expected):
     assert matches_filter({"v": value}, {"v": {"$gt": operand}}) is expected
+
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+def test_values_come_back_as_from_the_store_in_memory(with_store):
+    values = [
+        *(float("nan"), float("-inf"), -0.0, 2**64, -(10**500), "\ud800\0", b"\xff", (1, (2,), [])),
+        *({1: "a", "1": "b", None: 0, (1, 2): 0, 1.5: 0}, {3}, frozenset([(1,)]), Decimal("1.10")),
+        *(datetime(2026, 1, 2, tzinfo=UTC), date(2026, 1, 2), UUID(int=7), Point(1), Colour.RED),
+        *(AIMessage("hello"), "x" * 2**20, b"x" * 700_000),
+    ]
+
+    async def scenario(store):
+        for value in values:
+            await store.aput(("a",), "k", {"v": value})
+            assert repr((await store.aget(("a",), "k")).value) == repr({"v": value})
+            found = await store.asearch(("a",), filter={"v": {"$eq": value}})
+            assert len(found) == (value == value)
+        await store.aput(("a",), "k", OrderedDict(v=OrderedDict(a=10**5000)))
+        assert (await store.aget(("a",), "k")).value == {"v": {"a": 10**5000}}
+
+    with_store(scenario)
+
+
+def test_large_item_is_replaced_atomically_and_leaves_no_pieces(with_store, monkeypatch):
+    monkeypatch.setattr(layout, "PIECE_BYTES", 1000)
+
+    async def scenario(store):
+        async def pieces():
+            return await store._connection.keys(b"langgraph/piece/")
+
+        def before_request(number, action):
+            other, left = DynamoRayStore(store._connection.client), [number]
+
+            async def hook(name, args, send):
+                left[0] -= 1
+                if left[0] == -1:
+                    await action()
+                return await send()
+
+            intercept(other, hook)
+            return other
+
+        def put(store, letter):
+            return store.aput(("a",), "k", {"v": letter * 2500})
+
+        async def die():
+            raise OSError
+
+        await put(store, "a")
+        for number in range(6):
+            await put(before_request(number, lambda: put(store, "b")), "c")
+            item = await before_request(number, lambda: put(store, "d")).aget(("a",), "k")
+            assert item.value["v"] in [letter * 2500 for letter in "bcd"]
+            with suppress(OSError):
+                await put(before_request(number, die), "e")
+            assert len(set((await store.aget(("a",), "k")).value["v"])) == 1
+            await put(store, "a")
+            assert len(await pieces()) == 3
+        await store._connection.delete_many((await pieces())[:1])
+        with pytest.raises(UnreadableDataError, match="a part of the item 'k' is missing"):
+            await store.aget(("a",), "k")
+        await store.adelete(("a",), "k")
+        assert await pieces() == []
+
+        await store.aput(("a",), "k", {"v": "x" * 2500}, ttl=0.02)
+        monkeypatch.setattr("dynamo_ray.langgraph.items.PIECES_OUTLIVE_S", 0.1)
+        for _ in range(3):
+            await asyncio.sleep(1)
+            assert await store.aget(("a",), "k")
+        await asyncio.sleep(2)
+        assert await pieces() == []
+
+    with_store(scenario)
+
+
+def test_put_that_was_cancelled_does_not_overwrite_the_next(with_store):
+    async def scenario(store):
+        delays_s = [1]
+
+        async def delay(name, args, send):
+            await asyncio.sleep(delays_s.pop() if delays_s else 0)
+            return await send()
+
+        intercept(store, delay)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(store.aput(("a",), "k", {"v": "cancelled"}), 0.1)
+        await store.aput(("a",), "k", {"v": "next"})
+        await asyncio.sleep(2)
+        assert (await store.aget(("a",), "k")).value == {"v": "next"}
+
+    with_store(scenario)
 
 
 def test_batch_reads_first_and_keeps_the_last_write_and_the_creation_time(with_store):
@@ -151,12 +262,9 @@ def test_what_the_store_cannot_do_is_rejected(with_store):
             (NotImplementedError, "no semantic search", store.asearch((), query="cats")),
             (BadRequestError, r"operator '\$in'", store.asearch((), filter={"a": {"$in": []}})),
             (BadRequestError, "0 or more", store.asearch((), limit=-1)),
-            (TypeError, "not a JSON object", store.aput(("a",), "k", {"v": {1}})),
-            (TypeError, "not a JSON object", store.aput(("a",), "k", {"v": float("nan")})),
+            (TypeError, "cannot be stored", store.aput(("a",), "k", {"v": object()})),
             (BadRequestError, "minutes", store.aput(("a",), "k", {}, ttl=0)),
             (InvalidNamespaceError, "empty", store.abatch([PutOp(("",), "k", {})])),
-            (KeyTooLargeError, "1024", store.aput(("a",), "k" * 2000, {})),
-            (ValueTooLargeError, "limit", store.aput(("a",), "k", {"v": "x" * 2**20})),
         ]:
             with pytest.raises(error, match=message):
                 await call

@@ -2,11 +2,13 @@
 
 import asyncio
 import gc
+from contextlib import asynccontextmanager
 from contextvars import Context
 
 import pytest
 from langgraph.types import Command, interrupt
 
+from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.langgraph import (
     ThreadBusyError,
@@ -175,6 +177,52 @@ def test_turn_leaves_no_key_if_it_is_unused_cancelled_or_deletes_the_thread(in_v
             await saver.adelete_thread("t")
             with pytest.raises(ThreadBusyError):
                 await elsewhere(step(saver, x=2))
+        assert await stored_keys(saver) == []
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True], ids=["directly", "through a wrapper"])
+def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is_wrapped):
+    """Starlette, for one, resumes a generator in a new copy of the context each time."""
+
+    async def node(state):
+        return {"log": ["a"]}
+
+    async def scenario(saver):
+        @asynccontextmanager
+        async def wrapper():
+            async with saver.turn("t") as turn:
+                yield turn
+
+        async def body():
+            async with wrapper() if is_wrapped else saver.turn("t") as turn:
+                yield turn
+                yield await graph.ainvoke({"log": []}, on())
+                yield await graph.aupdate_state(on(), {"log": ["b"]})
+
+        async def resume():
+            return await anext(generator, None)
+
+        graph, generator = chain(saver, chain(None, node)), body()
+        turn = await elsewhere(resume())
+        with pytest.raises(ThreadBusyError, match="outside whose context this run began"):
+            await graph.ainvoke({"log": []}, on())
+        assert await elsewhere(resume()) == {"log": ["a"]}
+        await elsewhere(resume())
+        assert (await graph.ainvoke({"log": []}, on(turn=turn)))["log"][:2] == ["a", "b"]
+        await elsewhere(resume())
+        assert not turn.is_held
+
+    in_virtual_time(scenario)
+
+
+def test_turn_is_refused_while_the_cluster_cannot_renew_it(in_virtual_time, monkeypatch):
+    monkeypatch.setattr("dynamo_ray.server.node.FIRST_REVISION", Level.REDIS * REVISIONS)
+
+    async def scenario(saver):
+        with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
+            await take(saver)
         assert await stored_keys(saver) == []
 
     in_virtual_time(scenario)

@@ -1,0 +1,71 @@
+"""The encoding of items' values that JSON would change or refuse."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import msgpack
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+
+# MessagePack's extension types. They are part of the stored format.
+TUPLE, SET, FROZENSET, INTEGER, OBJECT = range(5)
+COLLECTIONS = {TUPLE: tuple, SET: set, FROZENSET: frozenset}
+
+_serde = JsonPlusSerializer()
+
+
+def is_json(value: Any) -> bool:
+    """Return whether a value comes back from JSON as it is."""
+    if type(value) is dict:
+        return all(type(name) is str and is_json(one) for name, one in value.items())
+    if type(value) is list:
+        return all(map(is_json, value))
+    if type(value) is float:
+        return math.isfinite(value)
+    if type(value) is int:
+        return value.bit_length() <= 64  # Python refuses to parse very long numbers
+    return value is None or type(value) in (str, bool)
+
+
+def dumps(value: Any) -> bytes:
+    packed: bytes = msgpack.packb(
+        value, default=_extension, strict_types=True, unicode_errors="surrogatepass"
+    )
+    return packed
+
+
+def loads(packed: bytes) -> Any:
+    return msgpack.unpackb(
+        packed, ext_hook=_from_extension, strict_map_key=False, unicode_errors="surrogatepass"
+    )
+
+
+def _extension(value: Any) -> Any:
+    """Convert what MessagePack lacks, and what LangGraph's serializer would change or refuse."""
+    for code, kind in COLLECTIONS.items():
+        if type(value) is kind:
+            return msgpack.ExtType(code, dumps(list(value)))
+    if type(value) is int:
+        return msgpack.ExtType(INTEGER, hex(value).encode())
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, list):
+        return list(value)
+    try:
+        return msgpack.ExtType(OBJECT, dumps(list(_serde.dumps_typed(value))))
+    except TypeError:
+        if isinstance(value, tuple | float):
+            return list(value) if isinstance(value, tuple) else float(value)
+        if getattr(value, "shape", None) == ():  # a number of NumPy
+            return value.item()
+        raise
+
+
+def _from_extension(code: int, data: bytes) -> Any:
+    if code == INTEGER:
+        return int(data, 16)
+    if code == OBJECT:
+        return _serde.loads_typed(tuple(loads(data)))
+    return COLLECTIONS[code](loads(data))

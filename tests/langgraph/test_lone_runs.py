@@ -1,0 +1,433 @@
+"""A program with one run at a time gets the same results as with `InMemorySaver`."""
+
+import asyncio
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from typing import TypedDict
+
+import anyio
+import pytest
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_stream_writer
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command, interrupt
+
+from dynamo_ray.langgraph import ThreadMovedOnError
+from tests.langgraph.harness import DURABILITIES, Log, chain, checkpoint_of, intercept, on, twin
+
+
+@pytest.fixture
+def compare(in_virtual_time):
+    def perform(program):
+        async def scenario(saver):
+            assert await program(saver) == await program(InMemorySaver())
+
+        in_virtual_time(scenario)
+
+    return perform
+
+
+def says(text, pause_s=0):
+    async def node(state):
+        get_stream_writer()(text)
+        await asyncio.sleep(pause_s)
+        return {"log": [text]}
+
+    return node
+
+
+def slow(saver):
+    """Let writes take time, so that a graph runs ahead of them."""
+
+    async def hook(name, args, send):
+        await asyncio.sleep(0.02 if name == "put" else 0)
+        return await send()
+
+    if not isinstance(saver, InMemorySaver):
+        intercept(saver, hook)
+    return saver
+
+
+# ---- cancelled runs
+
+
+async def cancel_through_anyio(stream, word):
+    with anyio.CancelScope() as scope:  # as Starlette does when its client has left
+        async with contextlib.aclosing(stream):
+            async for chunk in stream:
+                if chunk == word:
+                    scope.cancel()
+
+
+async def cancel_twice(stream, word):
+    async def consume():
+        async for chunk in stream:
+            if chunk == word:
+                consumer.cancel()
+                asyncio.get_running_loop().call_later(0.001, consumer.cancel)
+
+    consumer = asyncio.create_task(consume())
+    await asyncio.wait([consumer])
+
+
+async def run_again(graph, saver):
+    return await graph.ainvoke({"log": ["second"]}, on())
+
+
+async def update(graph, saver):
+    await graph.aupdate_state(on(), {"log": ["stopped"]}, as_node="n0")
+
+
+async def read(graph, saver):
+    return (await graph.aget_state(on())).values
+
+
+async def delete(graph, saver):
+    await saver.adelete_thread("t")
+
+
+async def run_in_a_turn(graph, saver):
+    async with saver.turn("t") if hasattr(saver, "turn") else contextlib.nullcontext():
+        return await run_again(graph, saver)
+
+
+@pytest.mark.parametrize("then", [run_again, update, read, delete, run_in_a_turn])
+@pytest.mark.parametrize("cancel", [cancel_through_anyio, cancel_twice])
+def test_next_use_of_a_thread_follows_the_writes_of_a_cancelled_run(compare, cancel, then):
+    async def program(saver):
+        graph = chain(slow(saver), says("a"), chain(None, says("b")), says("c"), says("last", 1))
+        await cancel(graph.astream({"log": []}, on(), stream_mode="custom"), "last")
+        result = await then(graph, saver)
+        await asyncio.sleep(0.5)
+        return result, (await graph.aget_state(on())).values
+
+    compare(program)
+
+
+def test_turn_whose_block_is_cancelled_is_free_for_the_next(in_virtual_time):
+    async def scenario(saver):
+        graph = chain(slow(saver), says("a"), says("last", 1))
+        for delay_ms in range(0, 130, 10):  # while it is taken, held and given back
+            with anyio.move_on_after(delay_ms / 1000):
+                async with saver.turn("t"):
+                    await graph.ainvoke({"log": []}, on())
+            async with saver.turn("t"):
+                await chain(saver, says("next")).ainvoke({"log": []}, on())
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+def test_run_that_is_cancelled_at_any_moment_does_not_refuse_the_next(in_virtual_time, durability):
+    async def scenario(saver):
+        graph = chain(slow(saver), says("a", 0.01), chain(True, says("b", 0.01)), says("c", 0.01))
+        for delay_ms in range(0, 200, 23):
+            with anyio.move_on_after(delay_ms / 1000):
+                await graph.ainvoke({"log": []}, on(delay_ms), durability=durability)
+            with anyio.move_on_after(0.01):
+                await graph.aupdate_state(on(delay_ms), {"log": ["stopped"]}, as_node="n0")
+            result = await graph.ainvoke({"log": []}, on(delay_ms), durability=durability)
+            assert result == (await graph.aget_state(on(delay_ms))).values
+
+    in_virtual_time(scenario)
+
+
+def test_node_that_is_slow_to_be_cancelled_does_not_refuse_the_next_run(compare):
+    async def stubborn(state):
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.shield(asyncio.sleep(0.3))
+
+    async def program(saver):
+        builder = StateGraph(Log).add_node("a", stubborn).add_node("b", stubborn)
+        first = builder.add_edge(START, "a").add_edge(START, "b").compile(checkpointer=saver)
+        running = asyncio.create_task(first.ainvoke({"log": []}, on()))
+        await asyncio.sleep(0.1)
+        running.cancel()
+        return await chain(saver, says("x", 1)).ainvoke({"log": []}, on(), durability="exit")
+
+    compare(program)
+
+
+def test_reader_does_not_wait_for_the_end_of_a_live_run(in_virtual_time):
+    async def scenario(saver):
+        graph = chain(slow(saver), *[says("a")] * 30)
+        running = asyncio.create_task(graph.ainvoke({"log": []}, on(), durability="sync"))
+        await asyncio.sleep(0.1)
+        assert 0 < len((await graph.aget_state(on())).values["log"]) < 10
+        await running
+
+    in_virtual_time(scenario)
+
+
+def test_cancelled_stream_with_a_blocking_client_and_a_checkpointer_per_request(saver):
+    async def scenario():
+        first = chain(saver, says("a"), says("b"), says("last", 60))
+        await cancel_through_anyio(first.astream({"log": []}, on(), stream_mode="custom"), "last")
+        return await chain(twin(saver), says("next")).ainvoke({"log": []}, on())
+
+    assert asyncio.run(scenario()) == {"log": ["a", "b", "next"]}
+
+
+# ---- cancelled answers
+
+
+async def pay(state):
+    answer = interrupt("pay?")
+    await asyncio.sleep(60 if answer == "approve" else 0)
+    return {"log": [answer]}
+
+
+async def pay_with_a_subgraph(state):
+    answer = interrupt("pay?")
+    await chain(None, says("noted")).ainvoke({"log": []})
+    await asyncio.sleep(60 if answer == "approve" else 0)
+    return {"log": [answer]}
+
+
+def functional(saver):
+    @task
+    async def note():
+        return "noted"
+
+    @entrypoint(checkpointer=saver)
+    async def flow(state):
+        answer = interrupt("pay?")
+        noted = await note()
+        await asyncio.sleep(60 if answer == "approve" else 0)
+        return [noted, answer]
+
+    return flow
+
+
+ASKING = {
+    "node": lambda saver: chain(saver, pay),
+    "subgraph": lambda saver: chain(saver, chain(None, pay)),
+    "node with stored steps": lambda saver: chain(saver, pay_with_a_subgraph),
+    "functional API": functional,
+}
+
+
+@pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
+@pytest.mark.parametrize("in_task", [False, True], ids=["timeout", "wait_for"])
+@pytest.mark.parametrize("kind", ASKING)
+def test_answer_that_was_cancelled_can_be_replaced(compare, kind, in_task, by_id):
+    async def program(saver):
+        graph = ASKING[kind](saver)
+        (question,) = (await graph.ainvoke({"log": []}, on()))["__interrupt__"]
+        approval = graph.ainvoke(Command(resume="approve"), on())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await (asyncio.create_task(approval) if in_task else approval)
+        rejection = Command(resume={question.id: "reject"} if by_id else "reject")
+        return await asyncio.create_task(graph.ainvoke(rejection, on()))
+
+    compare(program)
+
+
+@pytest.mark.parametrize("kind", ["node", "subgraph", "node with stored steps"])
+def test_answer_of_another_process_is_replaced_but_its_steps_only_in_a_turn(
+    in_virtual_time, kind, monkeypatch
+):
+    async def scenario(saver):
+        graph = ASKING[kind](saver)
+        await graph.ainvoke({"log": []}, on())
+        with monkeypatch.context() as patch, contextlib.suppress(TimeoutError):
+            patch.setattr("os.getpid", lambda: 0)
+            await asyncio.wait_for(graph.ainvoke(Command(resume="approve"), on()), 1)
+        turn = contextlib.nullcontext()
+        if kind == "node with stored steps":
+            with pytest.raises(ThreadMovedOnError, match=r"answer within saver\.turn"):
+                await graph.ainvoke(Command(resume="reject"), on())
+            turn = saver.turn("t")
+        async with turn:
+            assert "reject" in str(await graph.ainvoke(Command(resume="reject"), on()))
+
+    in_virtual_time(scenario)
+
+
+# ---- nodes that use their own thread
+
+
+async def call_a_helper(saver):
+    return await chain(saver, says("helper")).ainvoke({"log": []}, on())
+
+
+async def call_a_helper_in_a_namespace(saver):
+    return await chain(saver, says("helper")).ainvoke({"log": []}, on(checkpoint_ns="helper"))
+
+
+async def call_a_helper_through_another_thread(saver):
+    async def call(state):
+        return await call_a_helper(saver)
+
+    return await chain(saver, call).ainvoke({"log": []}, on("other"))
+
+
+async def update_the_state(saver):
+    await chain(saver, says("")).aupdate_state(on(), {"log": ["updated"]}, as_node="n0")
+    return {"log": []}
+
+
+async def rate_the_first_checkpoint(saver):
+    *_, first = [one async for one in saver.alist(on(checkpoint_ns=""))]
+    await saver.aput(on(checkpoint_ns=""), first.checkpoint, {**first.metadata, "rating": 5}, {})
+    await saver.aput_writes(first.config, [("note", 1)], "task")
+    return {"log": [("task", "note", 1) in (await saver.aget_tuple(first.config)).pending_writes]}
+
+
+@pytest.mark.parametrize("place", ["graph", "subgraph", "subgraph without checkpoints"])
+@pytest.mark.parametrize(
+    "action",
+    [
+        call_a_helper,
+        call_a_helper_in_a_namespace,
+        call_a_helper_through_another_thread,
+        update_the_state,
+        rate_the_first_checkpoint,
+    ],
+)
+def test_node_may_use_its_own_thread(compare, action, place):
+    async def program(saver):
+        async def node(state):
+            return await action(saver)
+
+        inner = {"graph": node, "subgraph": chain(None, node)}.get(place) or chain(False, node)
+        graph = chain(saver, says("a"), inner, says("z"))
+        results = [
+            await graph.ainvoke({"log": []}, on(), durability=one) for one in ("async", "exit")
+        ]
+        return results, (await graph.aget_state(on())).values
+
+    compare(program)
+
+
+def test_synchronous_task_may_call_a_helper_on_its_own_thread(saver):
+    def program(saver):
+        @task
+        def ask():
+            return chain(saver, "helper").invoke({"log": []}, on())["log"]
+
+        flow = entrypoint(checkpointer=saver)(lambda state: ask().result())
+        return [flow.invoke({}, on(), durability="sync") for _ in range(2)]
+
+    assert program(saver) == program(InMemorySaver())
+
+
+def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual_time):
+    async def scenario(saver):
+        async def later(pause_s, helper):
+            await asyncio.sleep(pause_s)
+            return await helper.ainvoke({"log": []}, on())
+
+        async def start(state):
+            tasks.append(asyncio.create_task(later(0, chain(saver, says("beside", 1)))))
+            tasks.append(asyncio.create_task(later(3, chain(saver, says("after")))))
+            await asyncio.sleep(0.5)
+
+        tasks = []
+        await chain(saver, start, says("z")).ainvoke({"log": []}, on())
+        with pytest.raises(ThreadMovedOnError, match="wait for it within the node"):
+            await tasks[0]
+        await chain(twin(saver), says("between")).ainvoke({"log": []}, on())
+        assert await tasks[1] == {"log": ["z", "between", "after"]}
+
+    in_virtual_time(scenario)
+
+
+# ---- direct callers
+
+
+@pytest.mark.parametrize("between", [run_again, update, delete])
+def test_config_that_was_read_before_a_later_change_can_still_be_written_to(compare, between):
+    async def program(saver):
+        graph = chain(saver, says("a"))
+        await graph.ainvoke({"log": []}, on())
+        old = await saver.aget_tuple(on())
+        await asyncio.create_task(between(graph, saver))
+        await saver.aput_writes(old.config, [("note", 1)], "task")
+        await saver.aput(old.config, checkpoint_of("9" * 32, log=["fork"]), {}, {"log": "9" * 32})
+        return (await saver.aget(on()))["channel_values"]
+
+    compare(program)
+
+
+def test_snapshots_hold_plain_strings(saver):
+    graph = chain(saver, "a")
+    graph.invoke({"log": []}, on())
+    state = graph.get_state(on())
+    for config in (state.config, state.parent_config, saver.get_tuple(on()).config):
+        assert {type(value) for value in config["configurable"].values()} == {str}
+
+
+def test_two_updates_of_a_new_thread_do_not_both_succeed(saver):
+    both, outcomes = threading.Barrier(2), []
+
+    async def meet(name, args, send):
+        if name == "put" and not outcomes:
+            both.wait(30)
+        return await send()
+
+    def update(word):
+        try:
+            chain(saver, "a").update_state(on(), {"log": [word]})
+            outcomes.append(word)
+        except ThreadMovedOnError:
+            outcomes.append(None)
+
+    intercept(saver, meet)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda word: Context().run(update, word), "xy"))
+    assert chain(saver, "a").get_state(on()).values["log"] == [one for one in outcomes if one]
+
+
+# ---- values
+
+
+@pytest.mark.parametrize("size", [100, 9000])
+def test_change_in_place_is_never_stored(compare, size):
+    class Notes(TypedDict):
+        notes: list
+        step: int
+
+    async def count(state):
+        return {"step": 1}
+
+    async def append(state):
+        state["notes"].append("new")
+        return {"step": 2}
+
+    async def program(saver):
+        first = chain(saver, count, append, state=Notes)
+        await first.ainvoke({"notes": ["x" * size]}, on(), durability="sync")
+        await chain(saver, append, state=Notes).ainvoke({"step": 0}, on(), durability="exit")
+        return (await first.aget_state(on())).values
+
+    compare(program)
+
+
+def test_odd_values_and_metadata_come_back_as_from_memory(compare):
+    odd = [b"\0\xff", "", "\0", {1: 2, None: 3}, (1, [2]), {"a.b": {"": -0.0}}, 2**63, {1}, None]
+
+    async def program(saver):
+        found = []
+        for number, value in enumerate([*odd, float("nan"), "x" * 20_000]):
+            config = on("a\0.b", checkpoint_ns="|:/" * number)
+            checkpoint = checkpoint_of(**{"": value}) | {"id": "\0/ü"}
+            config = await saver.aput(config, checkpoint, {"a.b": value}, {"": 1})
+            await saver.aput_writes(config, [("\0", value)], "", "")
+            one = await saver.aget_tuple(config)
+            listed = [one.config async for one in saver.alist(None, filter={"a.b": value})]
+            found.append(repr((one.checkpoint["channel_values"], *one[2:], listed)))
+        return found
+
+    compare(program)
+
+
+def test_metadata_takes_what_the_savers_for_sql_take(saver):
+    saver.put(on(), checkpoint_of(), metadata := {"id": 2**70, "cut": "\ud83d"}, {})
+    assert [one.metadata for one in saver.list(on(), filter={"id": 2**70})] == [metadata]
