@@ -81,7 +81,8 @@ LAYERS |= {
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
     "pyarrow": {"storage", "codecs", "cli", "cluster", "actors"},
-    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"},
+    "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"}
+    | {"redis"},
     "langgraph": {"langgraph"},
     "langchain_core": {"langgraph"},
     "hatchling": {"native"},  # only to build a wheel
@@ -107,6 +108,7 @@ IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
 SIMULATED = {"server", "wire", "redis"}
 NOT_SIMULATED = {
     "dynamo_ray/server/log_sync_watchdog.py",  # runs as a separate process
+    "dynamo_ray/redis/lua_process.py",  # runs as a separate process
     "dynamo_ray/server/process_metrics.py",  # measures the real process
     "dynamo_ray/server/gossip_driver.py",  # imports Random only as a type
     "dynamo_ray/wire/peers.py",  # imports Random only as a type

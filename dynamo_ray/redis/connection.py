@@ -14,13 +14,13 @@ from dynamo_ray import runtime
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.redis.pipeline import Pipeline
 from dynamo_ray.redis.plain_gets import keys_of_gets
-from dynamo_ray.redis.replies import Reply, encode
+from dynamo_ray.redis.replies import Reply, encode, encode_pieces
 from dynamo_ray.redis.session import Session
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.server import RedisServer
 
-WORDS_PER_TURN = 1024  # of the event loop
+WORDS_PER_TURN, TURN_S = 1024, 0.01  # of the event loop
 OUTPUT_BYTES = 64 * 1024  # more unsent replies than this block the connection
 # Reading pauses at this much unparsed input. Many clients send a whole pipeline before they read,
 # so a blocked connection accepts more: pausing it would be a deadlock.
@@ -120,6 +120,7 @@ class Connection(asyncio.Protocol):
         if self._is_closed:
             return
         session, pipeline, count, self._is_plain = self.session, self._pipeline, 0, False
+        turn_ends = runtime.monotonic() + TURN_S
         try:
             while not (pipeline.is_busy or self._is_blocked or self._transport.is_closing()):
                 words = None if self._is_leaving or session.has_quit else pipeline.next_command()
@@ -129,7 +130,9 @@ class Connection(asyncio.Protocol):
                 if words:
                     pipeline.begin(words)
                 count += len(words) or WORDS_PER_TURN
-                if count >= WORDS_PER_TURN and not pipeline.is_busy:
+                if pipeline.is_busy:
+                    break
+                if count >= WORDS_PER_TURN or runtime.monotonic() > turn_ends:
                     pipeline.is_busy = True
                     asyncio.get_running_loop().call_soon(self._on_turn)
         except Exception:
@@ -210,13 +213,19 @@ class Connection(asyncio.Protocol):
             return 0
         if isinstance(reply, CommandError):
             self._server.count_error(reply)
-        encoded = encode(reply, session.protocol)
+        if type(reply) is list:
+            size = sum(map(self._queue, encode_pieces(reply, session.protocol)))
+        else:
+            size = self._queue(encode(reply, session.protocol))
+        self._last_reply_bytes = size
+        return size
+
+    def _queue(self, encoded: bytes) -> int:
         self._output.append(encoded)
-        self._last_reply_bytes = size = len(encoded)
-        self._output_bytes += size
+        self._output_bytes += len(encoded)
         if self._output_bytes > OUTPUT_BYTES:
             self._flush()
-        return size
+        return len(encoded)
 
     def _flush(self) -> None:
         output, self._output, self._output_bytes = self._output, [], 0

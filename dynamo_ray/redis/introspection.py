@@ -80,7 +80,11 @@ def config(session: Session, words: Words) -> Reply:
         raise unsupported(f"CONFIG {action.decode()}", reason)
     if action != b"GET" or not 0 < len(words) - 2 <= MAX_PATTERNS:
         raise unknown_subcommand(words, "GET")
-    patterns = [Pattern(word.lower()) for word in words[2:]]
+    patterns = []
+    with session.budget:
+        for word in words[2:]:
+            session.budget.check()
+            patterns.append(Pattern(word.lower()))
     settings = {
         b"appendfsync": b"always",
         b"appendonly": b"yes",
@@ -107,7 +111,8 @@ def command(session: Session, words: Words) -> Reply:
         case [] | [b"INFO"]:
             return [_described(one) for one in COMMANDS.values()]
         case [b"INFO", *wanted]:
-            return [_described(COMMANDS[name]) if name in COMMANDS else None for name in wanted]
+            known = {name: _described(COMMANDS[name]) for name in COMMANDS.keys() & wanted}
+            return [known.get(name) for name in wanted]
         case [b"COUNT"]:
             return len(COMMANDS)
         case [b"LIST"]:

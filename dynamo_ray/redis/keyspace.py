@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
+from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.redis.arguments import SYNTAX, integer
-from dynamo_ray.redis.parser import WORD_OVERHEAD
 from dynamo_ray.redis.patterns import Pattern
 from dynamo_ray.redis.plans import partly_applied
 from dynamo_ray.redis.refusals import ONE_DATABASE
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dynamo_ray.redis.session import Session
 
 DEFAULT_COUNT = 10
-MAX_LIST_BYTES = 128 * 1024 * 1024
+KEYS_PER_CHECK = 20  # matching one key can take some milliseconds
 TOO_MANY_KEYS = (
     "ERR too many keys for one reply; use SCAN with a smaller COUNT, and keep to one connection"
 )
@@ -28,17 +28,22 @@ TOO_MANY_KEYS = (
 class Matches:
     """Collects the keys that match a pattern, up to the size of one reply."""
 
-    def __init__(self, pattern: Pattern) -> None:
+    def __init__(self, pattern: Pattern, budget: Budget) -> None:
         self.keys: list[bytes] = []
-        self._pattern = pattern
-        self._size = 0
+        self._pattern, self._budget = pattern, budget
 
     def add(self, keys: Words) -> None:
-        matching = list(filter(self._pattern.matches, keys))
+        budget, matching = self._budget, list[bytes]()
+        budget.grant(len(keys))
+        with budget:
+            for at in range(0, len(keys), KEYS_PER_CHECK):
+                budget.check()
+                matching += filter(self._pattern.matches, keys[at : at + KEYS_PER_CHECK])
+        try:
+            budget.hold(matching)
+        except OverBudget as excess:
+            raise CommandError(TOO_MANY_KEYS) if excess.code == "ERR" else excess from None
         self.keys += matching
-        self._size += sum(map(len, matching)) + WORD_OVERHEAD * len(matching)
-        if self._size > MAX_LIST_BYTES:
-            raise CommandError(TOO_MANY_KEYS)
 
 
 async def scan(session: Session, words: Words) -> Reply:
@@ -49,7 +54,7 @@ async def scan(session: Session, words: Words) -> Reply:
         return [b"0", []]
     cursors = session.server.cursors
     position = cursors.position(int(words[1]))
-    found, left = Matches(pattern), position.page_size(count)
+    found, left = Matches(pattern, session.budget), position.page_size(count)
     # One key more than wanted shows whether the scan is complete.
     async for keys in session.server.store.pages(pattern.prefix, position.after, left + 1):
         found.add(keys[:left])
@@ -75,7 +80,7 @@ def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
 
 async def keys(session: Session, words: Words) -> list[bytes]:
     pattern = Pattern(words[1])
-    found = Matches(pattern)
+    found = Matches(pattern, session.budget)
     async for page in session.server.store.pages(pattern.prefix):
         found.add(page)
     return found.keys

@@ -1,193 +1,211 @@
-"""Runs scripts in Lua 5.1, the version that Redis has, with limits on time and memory."""
+"""Runs scripts in a child process, and their commands in this one.
+
+A single call such as `string.find` can run for hours or overflow the C stack, and nothing can
+interrupt it. So Lua has a process of its own (lua_process.py), which the kernel ends at its limits.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
-from hashlib import sha1
-from importlib.resources import files
-from typing import Any, NewType
+import atexit
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
-from lupa import lua51
+import msgpack
 
 from dynamo_ray import runtime
+from dynamo_ray.core.redis.budget import MAX_SCRIPT_S, Budget, OverBudget, size_of
 from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead, Refusal
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.introspection import REDIS_VERSION
-from dynamo_ray.redis.lua_values import ConversionError, LuaValues
+from dynamo_ray.redis.lua_messages import MAX_MEMORY_BYTES, Channel, Kind
 from dynamo_ray.redis.refusals import unsupported
-from dynamo_ray.redis.replies import Reply, text_of
-from dynamo_ray.redis.scripts import MAX_CPU_S, CpuBudget
+from dynamo_ray.redis.replies import Reply, Status, bytes_of, text_of
 
-Script = NewType("Script", object)
 Call = Callable[[Words], Reply]
-MAX_MEMORY_BYTES = 64 * 1024 * 1024
-MAX_CHECKS = 100_000  # a second limit on time, for the simulator, in which computing takes none
+MAX_WAIT_S = 10.0  # for a process that gets no CPU time, for example because it is paused
 STOPPED = (
-    f"ERR the script, or those of its transaction, used more than {MAX_CPU_S} s or"
+    f"ERR the script, or those of its transaction, used more than {MAX_SCRIPT_S} s or"
     f" {MAX_MEMORY_BYTES >> 20} MiB; move the work to the client"
 )
 NO_EFFECT = " (the script had no effect)"
-OUT_OF_MEMORY = b"not enough memory"
-# The flags that change nothing here.
-_SHEBANG = re.compile(
-    rb"#!lua(?: +flags=(?:(?:allow-oom|allow-stale|no-cluster|allow-cross-slot-keys),?)*)? *\r?"
-)
+NO_PROCESS = "ERR the process for scripts has not started; see the coordinator's log"
+LIBRARIES = "scripts have only the libraries redis, cjson, math, string and table, in RESP2"
 
 
-def _deny_attributes(target: Any, name: Any, is_setting: bool) -> None:
-    raise AttributeError("scripts cannot use Python objects")
-
-
-class Interpreter:
-    """The Lua state in which all scripts run, without shared variables."""
+class LuaProcess:
+    """A child process that runs one script at a time. It ends when this process does."""
 
     def __init__(self) -> None:
-        self._lua = lua51.LuaRuntime(
-            encoding=None,
-            register_eval=False,
-            register_builtins=False,
-            unpack_returned_tuples=True,
-            attribute_filter=_deny_attributes,
-            max_memory=0,
-        )
-        self._values = values = LuaValues(self._lua)
-        self._collect_garbage = self._lua.globals()[b"collectgarbage"]
-        source = files(__package__).joinpath("sandbox.lua").read_bytes()
-        functions = map(self._wrap, (_sha1hex, values.to_json, values.from_json))
-        imports = (
-            self._call_command,
-            self._is_overdue,
-            self._refuse,
-            *functions,
-            values.null,
-            REDIS_VERSION.encode(),
-        )
-        self._compile, self._run = self._lua.execute(source, *imports, name="@sandbox")
-        self._call: Call | None = None
-        self._stop: Refusal | NeedsRead | None = None  # why the running script must stop
-        self._checks, self._cpu_limit = 0, 0.0
-
-    def compile(self, source: bytes) -> Script:
-        if source.startswith(b"#!"):
-            shebang = source.partition(b"\n")[0]
-            if not _SHEBANG.fullmatch(shebang):
-                raise CommandError(
-                    "ERR the script's shebang is not supported; remove it, and use EVAL_RO instead"
-                    " of the flag no-writes"
-                )
-            source = source[len(shebang) :]
-        # The space keeps Lua from loading bytecode, which could escape from the sandbox.
-        script, problem = self._compile(b" " + source)
-        if script is None:
-            raise CommandError(
-                f"ERR Error compiling script (new function): {text_of(problem, 512)}"
+        self.parent = os.getpid()
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-SPm", "dynamo_ray.redis.lua_process", REDIS_VERSION],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join([_PACKAGES, *sys.path])},
+                stdin=theirs,
+                start_new_session=True,
             )
-        return Script(script)
+        self._socket.settimeout(MAX_WAIT_S)
+        self._channel = Channel(self._socket)
+        self._is_ready = False
 
-    def run(
-        self,
-        script: Script,
-        keys: Words,
-        arguments: Words,
-        cell: Cell | None,
-        call: Call,
-        budget: CpuBudget,
-    ) -> Reply:
-        """Run a script and return its reply. `call` runs the script's commands on `cell`.
+    @property
+    def is_alive(self) -> bool:
+        return self._process.poll() is None
 
-        As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
-        uses something unsupported, is stopped without effect, and cannot catch that.
-        """
-        saved = None if cell is None else cell.save()
-        self._cpu_limit = runtime.thread_s() + budget.left_s
-        self._call, self._stop, self._checks = call, None, 0
-        reply = None if self._is_overdue() else self._run_with_limits(script, keys, arguments)
-        budget.left_s = self._cpu_limit - runtime.thread_s()
-        self._call, stop = None, self._take_stop()
-        if stop is None:
-            return reply
-        if isinstance(stop, NeedsRead):
-            raise stop
+    def await_start(self) -> None:
+        self._is_ready = self._is_ready or self._channel.receive() == [Kind.READY]
+
+    def ask(self, *message: Any) -> list[Any]:
+        """Send a message and return the answer. Raises OSError if the process has ended."""
+        self._channel.send(*message)
+        return self._channel.receive()
+
+    def close(self) -> None:
+        self._socket.close()
+        self._process.kill()
+        self._process.wait()
+
+
+_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+# Scripts leave no state behind, so the many coordinators of a simulation share a process.
+_idle: list[LuaProcess] = []
+
+
+@atexit.register
+def close_processes() -> None:
+    while _idle:
+        if (process := _idle.pop()).parent == os.getpid():
+            process.close()
+
+
+@contextmanager
+def _borrowed() -> Iterator[LuaProcess]:
+    process = _idle.pop() if _idle else None
+    try:
+        if process is not None and process.parent != os.getpid():
+            process = None
+        if process is not None and not process.is_alive:
+            process.close()
+            process = None
+        process = process or LuaProcess()
+        process.await_start()
+    except OSError as error:
+        if process is not None:
+            process.close()
+        raise Refusal(f"{NO_PROCESS} ({error})") from None
+    try:
+        yield process
+    except BaseException:  # it may be in the middle of a script
+        process.close()
+        raise
+    _idle.append(process)
+
+
+def check_syntax(source: bytes, budget: Budget) -> None:
+    """Raise CommandError if a script does not compile."""
+    if isinstance(problem := _Run(None, budget).outcome(Kind.COMPILE, source), CommandError):
+        raise problem
+
+
+def run(
+    source: bytes, keys: Words, arguments: Words, cell: Cell | None, call: Call, budget: Budget
+) -> Reply:
+    """Run a script and return its reply. `call` runs the script's commands on `cell`.
+
+    As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
+    uses something unsupported, is stopped without effect, and cannot catch that.
+    """
+    saved = None if cell is None else cell.save()
+    try:
+        return _Run(call, budget).outcome(Kind.RUN, source, keys, arguments)
+    except OverBudget:
+        raise
+    except Refusal as stop:
         if cell is not None and saved is not None:
             cell.restore(saved)
         return CommandError(f"{stop}{NO_EFFECT}")
 
-    def _take_stop(self) -> Refusal | NeedsRead | None:
-        stop, self._stop = self._stop, None
-        return stop
 
-    def _run_with_limits(self, script: Script, keys: Words, arguments: Words) -> Reply:
-        tables = self._lua.table_from(keys), self._lua.table_from(arguments)
-        self._limit_memory(True)
+class _Run:
+    """The exchange of messages for one script."""
+
+    def __init__(self, call: Call | None, budget: Budget) -> None:
+        self._call, self._budget = call, budget
+        self._left_s = MAX_SCRIPT_S - budget.script_s
+        self._commands_s = 0.0
+        self._stop: Refusal | NeedsRead | None = None
+
+    def outcome(self, kind: Kind, *fields: Any) -> Reply:
+        """Return the script's reply. Raises Refusal or NeedsRead if it has been stopped."""
+        if self._left_s <= 0:
+            raise Refusal(STOPPED)
         try:
-            is_ok, result = self._run(script, *tables)
-        except lua51.LuaError:  # raised outside the script, so only by the limits
-            is_ok, result = False, OUT_OF_MEMORY
-        finally:
-            self._limit_memory(False)
-        if self._stop is None and not is_ok and result == OUT_OF_MEMORY:
-            self._stop = Refusal(STOPPED)
+            with _borrowed() as process, self._budget:
+                end, result, cpu_s = self._exchange(process, kind, fields)
+        except (OSError, msgpack.UnpackException):
+            end, result, cpu_s = Kind.EXCEEDED, None, self._left_s
+        self._budget.add_script(cpu_s)
         if self._stop is not None:
-            self._collect_garbage()
-            return None
+            raise self._stop
+        if end == Kind.EXCEEDED:
+            raise Refusal(STOPPED)
+        if end == Kind.UNSUPPORTED:
+            raise unsupported(text_of(result), f"{LIBRARIES}; do without it")
+        if end == Kind.INVALID:
+            raise Refusal(f"ERR the script's reply is invalid: {result}")
+        return _from_message(result)
+
+    def _exchange(self, process: LuaProcess, kind: Kind, fields: tuple[Any, ...]) -> list[Any]:
+        gives_up = runtime.monotonic() + MAX_WAIT_S
+        message = process.ask(kind, self._left_s, *fields)
+        while message[0] == Kind.CALL:
+            if runtime.monotonic() > gives_up:
+                raise TimeoutError
+            reply = self._reply_to(message[1])
+            answer = (Kind.STOP,) if self._stop else (Kind.REPLY, _to_message(reply))
+            message = process.ask(*answer)
+        return message
+
+    def _reply_to(self, words: Words) -> Reply:
+        assert self._call is not None
+        began = runtime.thread_s()
         try:
-            return self._values.to_reply(result) if is_ok else self._values.to_error(result)
-        except ConversionError as error:
-            self._stop = Refusal(f"ERR the script's reply is invalid: {error}")
-            return None
-
-    def _limit_memory(self, is_limited: bool) -> None:
-        # Only Lua code may hit the limit. In Python's calls to Lua, that would abort the process.
-        self._lua.set_max_memory(MAX_MEMORY_BYTES if is_limited else 0)
-
-    def _is_overdue(self) -> bool:
-        self._checks += 1
-        if self._checks > MAX_CHECKS or runtime.thread_s() > self._cpu_limit:
-            self._stop = self._stop or Refusal(STOPPED)
-        return self._stop is not None
-
-    def _refuse(self, feature: bytes) -> None:
-        """Stop the script, because it uses a feature of Redis' Lua that is missing here."""
-        reason = "scripts have only the libraries redis, cjson, math, string and table, in RESP2"
-        self._stop = self._stop or unsupported(text_of(feature), f"{reason}; do without it")
-
-    def _call_command(self, *arguments: Any) -> Any:
-        self._limit_memory(False)
-        try:
-            return self._values.from_reply(self._reply_to(arguments))
-        finally:
-            self._limit_memory(True)
-
-    def _reply_to(self, arguments: tuple[Any, ...]) -> Reply:
-        if self._call is None or self._is_overdue():
-            return CommandError(STOPPED)
-        try:
-            return self._call(self._values.to_words(arguments))
+            self._budget.check()
+            reply = self._call(words)
         except (Refusal, NeedsRead) as stop:
             self._stop = stop
-            return CommandError(STOPPED)
+            return None
         except CommandError as error:
-            return error
-
-    def _wrap(self, function: Callable[[Any], Any]) -> Callable[..., tuple[bool, Any]]:
-        """Adapt a function to `checked` in sandbox.lua."""
-
-        def wrapped(argument: Any = None, *_: Any) -> tuple[bool, Any]:
-            self._limit_memory(False)
-            try:
-                return (
-                    (False, STOPPED.encode()) if self._is_overdue() else (True, function(argument))
-                )
-            except ConversionError as error:
-                return False, str(error).encode()
-            finally:
-                self._limit_memory(True)
-
-        return wrapped
+            reply = error
+        self._commands_s += runtime.thread_s() - began
+        if self._commands_s > self._left_s or size_of(reply, MAX_MEMORY_BYTES) > MAX_MEMORY_BYTES:
+            self._stop = Refusal(STOPPED)
+        return reply
 
 
-def _sha1hex(text: Any) -> bytes:
-    if not isinstance(text, bytes):
-        raise ConversionError("redis.sha1hex takes a string")
-    return sha1(text, usedforsecurity=False).hexdigest().encode()
+def _to_message(reply: Reply) -> Any:
+    if isinstance(reply, Status):
+        return {b"ok": bytes(reply)}
+    if isinstance(reply, CommandError):
+        return {b"err": bytes_of(str(reply))}
+    if isinstance(reply, dict):
+        reply = [one for pair in reply.items() for one in pair]
+    if isinstance(reply, list):
+        return [*map(_to_message, reply)]
+    return bytes_of(reply) if isinstance(reply, str) else reply
+
+
+def _from_message(reply: Any) -> Reply:
+    if isinstance(reply, list):
+        return [*map(_from_message, reply)]
+    if not isinstance(reply, dict):
+        return reply
+    if b"ok" in reply:
+        return Status(reply[b"ok"])
+    return CommandError(text_of(reply[b"err"], len(reply[b"err"])))

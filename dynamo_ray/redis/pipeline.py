@@ -14,6 +14,7 @@ from types import CoroutineType
 from typing import Protocol
 
 from dynamo_ray import runtime
+from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.commands import COMMANDS
@@ -25,6 +26,7 @@ from dynamo_ray.redis.session import Session
 from dynamo_ray.redis.store import NO_TIME
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
+# Its commands share a budget, so one with more words than that begins a window of its own.
 FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
 # A client has one time-out for its whole pipeline, and may resend all of it then. So once a window
 # has timed out, the commands that wait behind it fail at once, for at most this long.
@@ -77,19 +79,29 @@ class Pipeline:
         return words
 
     def begin(self, words: Words) -> None:
-        queued = self._session.transaction
-        outcome = self._session.execute(words)
+        session = self._session
+        queued, session.budget = session.transaction, Budget(session.server.store.budgets)
+        outcome = session.execute(words)
         if type(outcome) is Plan:
             self.is_busy = True
             self.running_bytes = self.parser.command_bytes + (queued.size if queued else 0)
-            self._begin_window(outcome)
+            self._begin_window(outcome, 1 if queued else self._window)
         elif type(outcome) is CoroutineType:
             self.is_busy, self.running_bytes = True, self.parser.command_bytes
             self._task = asyncio.get_running_loop().create_task(outcome)
             self._task.add_done_callback(self._on_task)
             self._task_writes = COMMANDS[words[0].upper()].writes
         else:
-            self._output.send(outcome)
+            self._output.send(self._affordable(outcome) if type(outcome) is list else outcome)
+
+    def _affordable(self, reply: Reply) -> Reply:
+        budget = self._session.budget
+        try:
+            budget.hold(reply)
+        except OverBudget:
+            reply = budget.excess
+        budget.release()
+        return reply
 
     def repeat(self, gets: bytes) -> None:
         """Run the input next that has failed on the fast path."""
@@ -105,14 +117,14 @@ class Pipeline:
         if self._task is not None and not self._task_writes:  # FLUSHALL must not stop halfway
             self._task.cancel()
 
-    def _begin_window(self, first: Plan) -> None:
+    def _begin_window(self, first: Plan, most: int) -> None:
         session, plans, steps = self._session, [first], list(first.steps)
-        while self.parser.unparsed_bytes and max(len(steps), len(plans)) < self._window:
-            words = self.next_command()
+        while self.parser.unparsed_bytes and max(len(steps), len(plans)) < most:
+            words = self.next_command() if self.running_bytes < WINDOW_BYTES else None
             if not words:
                 break
             self.running_bytes += self.parser.command_bytes
-            if not session.may_overlap(words):
+            if len(words) > MAX_WINDOW or not session.may_overlap(words):
                 self._next = words
                 break
             outcome = session.execute(words)
@@ -122,10 +134,12 @@ class Pipeline:
         timeout_s, self._spent_s = store.timeout_s - self._spent_s, 0.0
         if self._fails_until and self._began < self._fails_until:
             timeout_s = NO_TIME
-        store.run(steps, timeout_s, partial(self._on_replies, plans))
+        session.budget.add_bytes(self.running_bytes)  # it stays even if the connection closes
+        store.run(steps, session.budget, timeout_s, partial(self._on_replies, plans))
 
     def _on_task(self, task: asyncio.Task[Reply]) -> None:
         self._task = None
+        self._session.budget.release()
         if task.cancelled():
             return
         try:
@@ -148,6 +162,8 @@ class Pipeline:
         except Exception:
             self._output.on_bug()
             return
+        finally:
+            self._session.budget.release()
         if replies:  # it grows only as far as the client has used it
             fitting = len(replies) * WINDOW_BYTES // (size + 1)
             self._window = max(1, min(max(self._window, 4 * len(replies)), fitting, MAX_WINDOW))

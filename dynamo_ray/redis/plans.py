@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -49,10 +49,9 @@ def partly_applied(cause: CommandError) -> CommandError:
     )
 
 
-def join_all(plans: Sequence[Plan], replies: list[Reply]) -> list[Reply]:
-    """Return the reply of each plan, given the replies of all their steps in order."""
-    joined, at = list[Reply](), 0
+def join_all(plans: Sequence[Plan], replies: list[Reply]) -> Iterator[Reply]:
+    """Yield the reply of each plan, given the replies of all their steps in order."""
+    at = 0
     for steps, join in plans:
-        joined.append(join(replies[at : at + len(steps)]))
+        yield join(replies[at : at + len(steps)])
         at += len(steps)
-    return joined

@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from dynamo_ray.core.redis.cell import CommandError
 
 Reply = Any
-MAX_REPLY_BYTES = 256 * 1024 * 1024
-TOO_LONG = "ERR the command has run, but its reply is too large; read fewer keys at a time"
+PIECE_BYTES = 64 * 1024
 
 
 class Status(bytes):
@@ -61,19 +61,22 @@ def encode(reply: Reply, protocol: int) -> bytes:
         if kind is Text and protocol == 3:
             return b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text)
         return encode(text, protocol)
-    return _encode_collection(reply, protocol)
+    return b"".join(encode_pieces(reply, protocol))
 
 
-def _encode_collection(reply: list[Reply] | dict[Any, Reply], protocol: int) -> bytes:
+def encode_pieces(reply: list[Reply] | dict[Any, Reply], protocol: int) -> Iterator[bytes]:
+    """Encode a list or a dict in pieces, so that a large one is never copied as a whole."""
     items = [one for pair in reply.items() for one in pair] if isinstance(reply, dict) else reply
     is_map = isinstance(reply, dict) and protocol == 3
     parts, size = [b"%%%d\r\n" % len(reply) if is_map else b"*%d\r\n" % len(items)], 0
     for item in items:
-        parts.append(encode(item, protocol))
-        size += len(parts[-1])
-        if size > MAX_REPLY_BYTES:
-            return encode(CommandError(TOO_LONG), protocol)
-    return b"".join(parts)
+        pieces = encode_pieces(item, protocol) if type(item) is list else (encode(item, protocol),)
+        for part in pieces:
+            parts.append(part)
+            if (size := size + len(part)) > PIECE_BYTES:
+                yield b"".join(parts)
+                parts, size = [], 0
+    yield b"".join(parts)
 
 
 def _one_line(text: bytes) -> bytes:

@@ -2,70 +2,77 @@
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
-from functools import cached_property, partial
+from functools import partial
 from hashlib import sha1
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.jobs import Step, Words
+from dynamo_ray.redis import lua
 from dynamo_ray.redis.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.plans import Plan
 from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import OK, Reply
 
 if TYPE_CHECKING:
-    from dynamo_ray.redis.lua import Interpreter, Script
     from dynamo_ray.redis.session import Session
 
 MAX_SCRIPTS, MAX_SOURCE_BYTES = 2000, 2 * 1024 * 1024  # of all cached scripts together
 MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
-MAX_CPU_S = 0.25
 NO_LUA = (
     "ERR scripts need the package lupa; run `pip install 'dynamo-ray[lua]'` on every machine of"
     " the cluster"
 )
+# All flags but no-writes change nothing here.
+_FLAGS = b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys", b"no-writes"
+_SHEBANG = re.compile(rb"#!lua(?: +flags=(?:(?:%b),?)*+)? *\r?" % b"|".join(_FLAGS))
 
 
-class CpuBudget:
-    """The CPU time that is left for a command's scripts, which block their coordinator."""
-
-    def __init__(self) -> None:
-        self.left_s = MAX_CPU_S
+class Script(NamedTuple):
+    body: bytes
+    may_write: bool
 
 
 def has_lua() -> bool:
     return find_spec("lupa") is not None
 
 
+def _parsed(source: bytes) -> Script:
+    if len(source) > MAX_SCRIPT_BYTES:
+        raise CommandError(
+            f"ERR a script has up to {MAX_SCRIPT_BYTES} bytes; pass its data as arguments"
+        )
+    shebang = source.partition(b"\n")[0] if source.startswith(b"#!") else b""
+    if shebang and not _SHEBANG.fullmatch(shebang):
+        raise CommandError("ERR the script's shebang has an unknown engine or flag; remove it")
+    return Script(source[len(shebang) :], b"no-writes" not in shebang)
+
+
 class ScriptCache:
-    """The compiled scripts by their SHA-1. A client loads an evicted one again after NOSCRIPT."""
+    """The scripts by their SHA-1. A client loads an evicted one again after NOSCRIPT."""
 
     def __init__(self) -> None:
-        self._scripts: OrderedDict[bytes, tuple[Script, int]] = OrderedDict()
+        self._scripts: OrderedDict[bytes, Script] = OrderedDict()
         self._size = 0
+        self._has_lua = False
 
-    @cached_property
-    def interpreter(self) -> Interpreter:
-        try:
-            from dynamo_ray.redis.lua import Interpreter
-        except ImportError:
-            raise CommandError(NO_LUA) from None
-        return Interpreter()
-
-    def load(self, source: bytes) -> bytes:
-        """Compile a script unless it is cached, and return its SHA-1."""
+    def load(self, source: bytes, budget: Budget) -> bytes:
+        """Check a script unless it is cached, and return its SHA-1."""
         digest = sha1(source, usedforsecurity=False).hexdigest().encode()
         if digest not in self._scripts:
-            if len(source) > MAX_SCRIPT_BYTES:
-                raise CommandError(
-                    f"ERR a script has up to {MAX_SCRIPT_BYTES} bytes; pass its data as arguments"
-                )
-            self._scripts[digest] = self.interpreter.compile(source), len(source)
-            self._size += len(source)
+            self._has_lua = self._has_lua or has_lua()
+            if not self._has_lua:
+                raise CommandError(NO_LUA)
+            parsed = _parsed(source)
+            lua.check_syntax(parsed.body, budget)
+            self._scripts[digest] = parsed
+            self._size += len(parsed.body)
             while len(self._scripts) > MAX_SCRIPTS or self._size > MAX_SOURCE_BYTES:
-                self._size -= self._scripts.popitem(last=False)[1][1]
+                self._size -= len(self._scripts.popitem(last=False)[1].body)
         return digest
 
     def find(self, digest: bytes) -> Script | None:
@@ -73,7 +80,7 @@ class ScriptCache:
         if digest not in self._scripts:
             return None
         self._scripts.move_to_end(digest)
-        return self._scripts[digest][0]
+        return self._scripts[digest]
 
     def clear(self) -> None:
         self._scripts.clear()
@@ -83,31 +90,36 @@ class ScriptCache:
 def eval_(may_write: bool, session: Session, words: Words) -> Plan:
     """EVAL and EVAL_RO."""
     _key_count(words)
-    return evalsha(
-        may_write, session, [words[0], session.server.scripts.load(words[1]), *words[2:]]
-    )
+    digest = session.server.scripts.load(words[1], session.budget)
+    return evalsha(may_write, session, [words[0], digest, *words[2:]])
 
 
 def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
     """EVALSHA and EVALSHA_RO."""
     count, cache = _key_count(words), session.server.scripts
-    compiled = cache.find(words[1])
-    if compiled is None:
+    found = cache.find(words[1])
+    if found is None:
         raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
     keys, arguments = words[3 : 3 + count], words[3 + count :]
     if len(set(keys)) > 1:
         reason = "keys cannot change together; keep the data in one value"
         raise unsupported("A script with several keys", reason)
 
-    shared = session.script_budget
+    budget, may_write = session.budget, may_write and found.may_write
 
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
             cell.require_read()  # a command's shortcut cannot stand for the whole script
         call = partial(session.run_in_script, cell, may_write)
-        return cache.interpreter.run(compiled, keys, arguments, cell, call, shared or CpuBudget())
+        return lua.run(found.body, keys, arguments, cell, call, budget)
 
-    return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), lambda _: run(None))
+    def run_without_key(_: list[Reply]) -> Reply:
+        try:
+            return run(None)
+        except OverBudget as error:
+            return error.with_traceback(None)
+
+    return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), run_without_key)
 
 
 def _key_count(words: Words) -> int:
@@ -123,7 +135,7 @@ def script(session: Session, words: Words) -> Reply:
     cache = session.server.scripts
     match [words[1].upper(), *words[2:]]:
         case [b"LOAD", source]:
-            return cache.load(source)
+            return cache.load(source, session.budget)
         case [b"EXISTS", _, *_]:
             return [int(cache.find(digest) is not None) for digest in words[2:]]
         case [b"FLUSH", *mode] if b"".join(mode).upper() in (b"", b"SYNC", b"ASYNC"):

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
+from dynamo_ray.core.redis.budget import Budget
 from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal, size_problem
 from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.core.redis.own_keys import PROTECTED, is_own
@@ -16,7 +17,6 @@ from dynamo_ray.redis.commands import COMMANDS, Command, Role
 from dynamo_ray.redis.parser import TOO_LARGE
 from dynamo_ray.redis.plans import Plan, constant
 from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.scripts import CpuBudget
 from dynamo_ray.redis.transactions import Transaction, Watch
 
 if TYPE_CHECKING:
@@ -37,8 +37,8 @@ class Session:
         self.began = runtime.monotonic()
         self.lib_info: dict[bytes, bytes] = {}  # set by CLIENT SETINFO
         self.has_quit = False
-        self.script_budget: CpuBudget | None = None
-        """The budget that the scripts of a transaction share, while EXEC plans them."""
+        self.budget = Budget(server.store.budgets)
+        """The budget of the commands that are running."""
         self.reset()
 
     def reset(self) -> None:
@@ -60,8 +60,9 @@ class Session:
     def may_overlap(self, words: Words) -> bool:
         """Return whether a command may begin while earlier commands on keys are in flight."""
         command = COMMANDS.get(words[0].upper())
-        # Scripts name no keys in the table. They run one by one, so that others get their turn.
-        return command is not None and command.is_on_keys and self.transaction is None
+        # Scripts, which name no keys in the table, and LCS run one by one, because they are slow.
+        is_quick = command is not None and command.is_on_keys and command.name != "lcs"
+        return is_quick and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
         """Begin a command. Return its reply, its Plan, or a coroutine that returns the reply."""

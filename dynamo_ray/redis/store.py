@@ -7,13 +7,14 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
+from dynamo_ray.core.redis.budget import Budget, Budgets
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
 from dynamo_ray.core.redis.jobs import ClusterError, InternalError, Job, Step, Words
@@ -21,14 +22,12 @@ from dynamo_ray.core.redis.lanes import Request
 from dynamo_ray.core.redis.own_keys import OWN_PREFIX, is_own, may_be_head
 from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import MIB, Settings
-from dynamo_ray.redis.replies import MAX_REPLY_BYTES, TOO_LONG, Reply
+from dynamo_ray.redis.replies import Reply
 
 Ask = Callable[[Any, float, Callable[[Any], None]], None]
 """Takes a request, its monotonic deadline, and the callback for the coordinator's reply."""
 OnReplies = Callable[[list[Reply]], None]
 KEYS_AT_ONCE = 128  # of one command or transaction, so that other connections get their turn
-# Above this total of replies that are still being collected, the large ones among them fail.
-MAX_COLLECTED_BYTES, LARGE_BYTES = 2 * MAX_REPLY_BYTES, MAX_REPLY_BYTES // 16
 # A job's last attempt may begin at its deadline, and then has this share of `times.timeout_s`. So
 # by default an error comes within 2.7 s. After 3 s, go-redis before 9.22 would resend the command.
 LAST_ATTEMPT_SHARE = 0.35
@@ -46,7 +45,7 @@ class Store:
     """The shell around the scheduler of core/redis. All connections share it."""
 
     def __init__(self, ask: Ask, settings: Settings) -> None:
-        self.collected_bytes = 0
+        self.budgets = Budgets(runtime.thread_s)
         self._ask = ask
         self._times = settings.times
         self.timeout_s = settings.times.timeout_s
@@ -56,18 +55,29 @@ class Store:
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
 
-    def run(self, steps: Sequence[Step], timeout_s: float, on_replies: OnReplies) -> None:
+    def run(
+        self, steps: Sequence[Step], budget: Budget, timeout_s: float, on_replies: OnReplies
+    ) -> None:
         """Run steps, and call `on_replies` later. Only steps on the same key are ordered."""
         if len(steps) == 1:
-            self.add_job(steps, steps[0].writes, timeout_s, on_replies)
+            self.add_job(Job(steps, budget, on_replies, runtime.monotonic() + timeout_s))
         elif steps:
-            _Batch(self, steps, timeout_s, on_replies).add_jobs()
+            _Batch(self, steps, budget, timeout_s, on_replies).add_jobs()
         else:
             self._loop.call_soon(on_replies, [])
 
     async def results(self, steps: Sequence[Step]) -> list[Reply]:
         """Run steps and return their replies. Raises the first error among them."""
-        replies: list[Reply] = await self._called_back(partial(self.run, steps, self.timeout_s))
+        budget = Budget(self.budgets)
+        future: asyncio.Future[list[Reply]] = self._loop.create_future()
+
+        def on_replies(replies: list[Reply]) -> None:
+            budget.release()  # also if the caller has been cancelled
+            if not future.done():
+                future.set_result(replies)
+
+        self.run(steps, budget, self.timeout_s, on_replies)
+        replies = await future
         for reply in replies:
             if isinstance(reply, CommandError):
                 raise reply
@@ -91,14 +101,11 @@ class Store:
             if after.startswith(OWN_PREFIX):
                 after = max(after, OWN_PREFIX + b"\xff")
 
-    def add_job(
-        self, steps: Sequence[Step], writes: bool, timeout_s: float, on_replies: OnReplies
-    ) -> Job:
-        job = Job(steps, on_replies, runtime.monotonic() + timeout_s)
-        self._scheduler.add(job, writes)
+    def add_job(self, job: Job) -> None:
+        steps = job.steps
+        self._scheduler.add(job, steps[0].writes or any([step.writes for step in steps]))
         if not self._is_scheduled:
             self._schedule()
-        return job
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
         """Return whether the cluster has failed steps, and has kept them waiting for that."""
@@ -189,46 +196,47 @@ class _Batch:
     """Steps on any keys: one job per key, a limited number of them at a time."""
 
     def __init__(
-        self, store: Store, steps: Sequence[Step], timeout_s: float, on_replies: OnReplies
+        self,
+        store: Store,
+        steps: Sequence[Step],
+        budget: Budget,
+        timeout_s: float,
+        on_replies: OnReplies,
     ) -> None:
         self._store, self._steps, self._on_replies = store, steps, on_replies
-        self._timeout_s, self._began = timeout_s, 0.0
+        self._budget, self._timeout_s = budget, timeout_s
         indexes: dict[bytes, list[int]] = {}
         for at, step in enumerate(steps):
             indexes.setdefault(step.key, []).append(at)
         self._unsent = iter(indexes.values())
         self._replies: list[Reply] = [None] * len(steps)
-        self._open = self._size = self._extended_size = 0
+        self._jobs: list[Job] = []
+        self._began, self._open, self._progress_bytes = 0.0, 0, budget.held_bytes
 
     def add_jobs(self) -> None:
-        self._began, self._jobs = runtime.monotonic(), list[Job]()
+        if (excess := self._budget.excess) is not None:
+            for at in chain.from_iterable(self._unsent):
+                self._replies[at] = excess
+        self._began, self._jobs = runtime.monotonic(), []
+        deadline = self._began + self._timeout_s
         for indexes in islice(self._unsent, KEYS_AT_ONCE):
             steps = [self._steps[at] for at in indexes]
-            writes = any([step.writes for step in steps])
-            self._open += 1
-            on_job = partial(self._on_job, indexes)
-            self._jobs.append(self._store.add_job(steps, writes, self._timeout_s, on_job))
+            self._jobs.append(Job(steps, self._budget, partial(self._on_job, indexes), deadline))
+            self._store.add_job(self._jobs[-1])
+        self._open = len(self._jobs)
+        self._budget.grant(self._open)
         if not self._open:
-            self._store.collected_bytes -= self._size
             self._on_replies(self._replies)
 
     def _on_job(self, indexes: list[int], replies: list[Reply]) -> None:
         for at, reply in zip(indexes, replies, strict=True):
-            self._replies[at] = self._kept(reply) if type(reply) is bytes else reply
-        if self._store.has_timed_out(self._began, replies):
+            self._replies[at] = reply
+        if type(replies[0]) is ClusterError and self._store.has_timed_out(self._began, replies):
             self._timeout_s = NO_TIME  # or each group of keys would wait as long again
-        elif self._size > self._extended_size + PROGRESS_BYTES:
-            self._extended_size, deadline = self._size, runtime.monotonic() + self._timeout_s
+        elif self._budget.held_bytes > self._progress_bytes + PROGRESS_BYTES:
+            self._progress_bytes, self._began = self._budget.held_bytes, runtime.monotonic()
             for job in self._jobs:
-                job.deadline = max(job.deadline, deadline)
+                job.deadline = max(job.deadline, self._began + self._timeout_s)
         self._open -= 1
         if not self._open:
             self.add_jobs()
-
-    def _kept(self, value: bytes) -> Reply:
-        is_crowded = self._store.collected_bytes > MAX_COLLECTED_BYTES
-        if self._size + len(value) > (LARGE_BYTES if is_crowded else MAX_REPLY_BYTES):
-            return CommandError(TOO_LONG)
-        self._size += len(value)
-        self._store.collected_bytes += len(value)
-        return value

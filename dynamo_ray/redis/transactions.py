@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal
 from dynamo_ray.core.redis.jobs import Step, Words, run_steps
 from dynamo_ray.redis.parser import WORD_OVERHEAD
 from dynamo_ray.redis.plans import Plan, join_all
 from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
-from dynamo_ray.redis.scripts import CpuBudget
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.session import Session
@@ -110,28 +110,60 @@ def exec_(session: Session, words: Words) -> Plan:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     if watched is not None and watched.revision is None:
         raise CommandError("EXECABORT an earlier WATCH has failed; repeat the transaction")
-    session.script_budget = CpuBudget()
+    budget, plans = session.budget, list[Plan]()
+    budget.extend(len(transaction.queued))
     try:
-        plans = [plan() for plan in transaction.queued]
+        with budget:
+            for queued in transaction.queued:
+                budget.check()
+                plans.append(queued())
     except Refusal as refusal:
         raise CommandError(f"EXECABORT {str(refusal).removeprefix('ERR ')}") from None
-    finally:
-        session.script_budget = None
     steps = [step for plan in plans for step in plan.steps]
     if watched is None:
-        return Plan(steps, partial(join_all, plans))
+        return Plan(steps, partial(_join, budget, plans))
     assert watched.key is not None and watched.revision is not None
     if any(step.key != watched.key for step in steps):
         raise CommandError(f"EXECABORT {ONE_KEY}")
-    guarded = partial(_run_if_unchanged, watched.revision, steps)
+    guarded = partial(_run_if_unchanged, watched.revision, steps, budget)
     step = Step(watched.key, guarded, (), any(step.writes for step in steps))
-    return Plan([step], partial(_join_guarded, plans))
+    return Plan([step], partial(_join_guarded, budget, plans))
 
 
-def _run_if_unchanged(revision: int, steps: Sequence[Step], cell: Cell, words: Words) -> Reply:
-    return run_steps(cell, steps) if cell.revision == revision else NULL_ARRAY
+def _run_if_unchanged(
+    revision: int, steps: Sequence[Step], budget: Budget, cell: Cell, words: Words
+) -> Reply:
+    if cell.revision != revision:
+        return NULL_ARRAY
+    held_bytes = budget.held_bytes
+    replies = run_steps(cell, steps, budget)
+    budget.add_bytes(held_bytes - budget.held_bytes)  # they count again as this step's reply
+    return replies
 
 
-def _join_guarded(plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+def _join_guarded(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
     (reply,) = replies
-    return join_all(plans, reply) if isinstance(reply, list) else reply
+    return _join(budget, plans, reply) if isinstance(reply, list) else reply
+
+
+def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+    """Return the reply of EXEC. This runs the commands that have no keys."""
+    joined: list[Reply] = []
+    budget.release()  # the steps' replies count again as part of the joined ones
+    try:
+        with budget:
+            budget.check()
+            for reply in join_all(plans, replies):
+                budget.hold(reply)
+                budget.check()
+                joined.append(reply)
+    except OverBudget as excess:
+        steps = (step for plan in plans for step in plan.steps)
+        for step, reply in zip(steps, replies, strict=True):
+            if step.writes and not isinstance(reply, OverBudget):
+                return CommandError(
+                    f"UNKNOWN {excess.cause}, and may have changed some of its keys; read them,"
+                    " and send less at once"
+                )
+        return budget.excess
+    return joined

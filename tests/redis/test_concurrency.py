@@ -9,8 +9,6 @@ import pytest
 from dynamo_ray import runtime
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import last_write_ms
-from dynamo_ray.core.redis import jobs
-from dynamo_ray.redis import store
 from tests.redis.harness import Error, serving
 from tests.server.loopback import run
 
@@ -128,19 +126,6 @@ def test_failed_command_of_a_transaction_leaves_the_others_in_effect(tmp_path):
     run(scenario())
 
 
-def test_transaction_that_copies_too_much_has_no_effect(tmp_path, monkeypatch):
-    monkeypatch.setattr(jobs, "MAX_WORK_BYTES", 1000)
-
-    async def scenario():
-        async with serving(tmp_path) as cluster:
-            redis = await cluster.redis()
-            await redis("SET a", "v" * 100)
-            *_, replies = await redis.pipeline("MULTI", *["APPEND a v"] * 20, "EXEC")
-            assert set(replies) == {jobs.TOO_MUCH_WORK} and await redis("STRLEN a") == 100
-
-    run(scenario())
-
-
 def test_pipelined_scripts_run_one_by_one(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -209,20 +194,5 @@ def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
             redis = await cluster.redis()
             assert await redis("MSET", *[one for pair in values.items() for one in pair]) == "OK"
             assert await redis("MGET", *values) == list(values.values())
-
-    run(scenario())
-
-
-def test_large_replies_fail_while_too_many_are_being_collected(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "MAX_COLLECTED_BYTES", 5000)
-    monkeypatch.setattr(store, "LARGE_BYTES", 2000)
-
-    async def scenario():
-        async with serving(tmp_path) as cluster:
-            redis = await cluster.redis()
-            await redis("SET a", "v" * 1000)
-            assert await redis("MGET", *["a"] * 7) == store.TOO_LONG
-            assert len(await redis("MGET", *["a"] * 6)) == 6
-            assert cluster.server().store.collected_bytes == 0
 
     run(scenario())

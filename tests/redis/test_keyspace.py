@@ -8,6 +8,7 @@ from itertools import cycle
 import pytest
 
 from dynamo_ray.core.exact.acceptor import Estimate
+from dynamo_ray.core.redis import budget
 from dynamo_ray.redis import cursors, keyspace, store
 from dynamo_ray.redis.patterns import Pattern
 from tests.redis.harness import serving
@@ -81,11 +82,11 @@ def test_scan_ends_and_misses_no_key_if_its_calls_alternate_between_coordinators
 
 def test_cursors_and_lists_of_keys_take_bounded_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(cursors, "MAX_CURSORS", 5)
-    monkeypatch.setattr(keyspace, "MAX_LIST_BYTES", 5000)
 
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await filled(cluster)
+            monkeypatch.setattr(budget, "MAX_BYTES", 5000)
             assert sum(map(len, await scanned([redis]))) == 302
             assert len(cluster.server().cursors._keys) == 5
             assert await redis("KEYS *") == keyspace.TOO_MANY_KEYS

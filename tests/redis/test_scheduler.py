@@ -9,6 +9,7 @@ import pytest
 from dynamo_ray.core.messages.exact import IF_INTEGER, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.redis import lanes
+from dynamo_ray.core.redis.budget import Budget, Budgets
 from dynamo_ray.core.redis.jobs import Job, Step
 from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import MIB, Limits
@@ -20,6 +21,10 @@ from dynamo_ray.redis.transactions import _run_if_unchanged
 WALL_MS, TIMEOUT_S = 1_800_000_000_000, 4.0
 
 
+def new_budget():
+    return Budget(Budgets(lambda: 0.0))
+
+
 class Driver:
     def __init__(self):
         self.scheduler, self.now = Scheduler(b"12345", Limits()), 0.0
@@ -28,7 +33,7 @@ class Driver:
         words = [line.encode().split() for line in lines]
         commands = [COMMANDS[one[0]] for one in words]
         steps = [Step(w[1], c.function, w, c.writes) for w, c in zip(words, commands, strict=True)]
-        job = Job(steps, None, self.now + TIMEOUT_S)
+        job = Job(steps, new_budget(), None, self.now + TIMEOUT_S)
         self.scheduler.add(job, any(step.writes for step in steps))
         return job
 
@@ -117,7 +122,7 @@ def test_watch_sees_the_change_of_an_earlier_job_in_the_same_turn():
     driver = Driver()
     driver.add("APPEND a x")
     guarded = driver.add("SET a mine")
-    guard = partial(_run_if_unchanged, 8, guarded.steps)
+    guard = partial(_run_if_unchanged, 8, guarded.steps, new_budget())
     guarded.steps = [guarded.steps[0]._replace(function=guard)]
     driver.answer(*driver.asks(), (End.DONE, 8, b"v"))
     assert operations(*driver.asks())[0][1] == b"vx" and guarded.replies == [NULL_ARRAY]

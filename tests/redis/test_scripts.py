@@ -2,30 +2,29 @@
 
 from __future__ import annotations
 
-import sys
+import os
+import signal
 
 import pytest
 
+from dynamo_ray.core.redis.budget import Budget, Budgets
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.redis import lua, scripts
 from dynamo_ray.redis.scripts import ScriptCache
 
 
-@pytest.fixture
-def evaluate(monkeypatch):
-    monkeypatch.setattr(scripts, "MAX_CPU_S", 0.1)
-    interpreter = lua.Interpreter()
+def new_budget():
+    return Budget(Budgets(lambda: 0.0))
 
+
+@pytest.fixture
+def evaluate():
     def evaluate(source, cell=None, budget=None):
         def call(words):
             cell.put(words[-1])
 
-        try:
-            script = interpreter.compile(source.encode())
-            return interpreter.run(script, [b"k"], [], cell, call, budget or scripts.CpuBudget())
-        except CommandError as error:
-            return error
+        return lua.run(source.encode(), [b"k"], [], cell, call, budget or new_budget())
 
     return evaluate
 
@@ -39,6 +38,15 @@ ENDLESS = [
     "local t = {} while true do t[#t + 1] = string.rep('x', 1000000) .. #t end",
     "local t = {} for i = 1, 9 do t[i] = string.rep(i, 2^23) end",
     "return string.rep('x', 2^30)",
+    "pcall(string.rep, 'x', 2^30)",
+    "local s, t = ('x'):rep(1e6), {} for i = 1, 2500 do t[i] = s end redis.pcall(unpack(t))",
+    "pcall(cjson.decode, '[' .. ('[],'):rep(5e6) .. '1]')",
+    # Each of these spends its time in one call of C code, or overflows the C stack there.
+    "return ('a'):rep(100):find(('a*'):rep(20) .. 'b')",
+    "return ('a'):rep(2^23):find(('a'):rep(2^22) .. 'b', 1, true)",
+    "return ('a'):rep(2^22):match(('a?'):rep(2^22))",
+    "table.insert({}, -2^31, 1)",
+    "local s, t = ('x'):rep(2^24), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
 ]
 
 
@@ -73,10 +81,33 @@ def test_value_without_a_counterpart_gives_an_error(evaluate, source):
 
 
 def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
-    budget = scripts.CpuBudget()
+    budget = new_budget()
     assert evaluate("return 1", budget=budget) == 1
     for source in ("while true do end", "return 1"):
         assert str(evaluate(source, budget=budget)).startswith(lua.STOPPED)
+
+
+def test_script_after_the_loss_of_the_process_gets_a_new_one(evaluate):
+    assert evaluate("return 1") == 1
+    process = lua._idle[-1]._process
+    process.kill()
+    process.wait()
+    assert evaluate("return 2") == 2
+
+
+def test_paused_process_does_not_block_for_ever(evaluate):
+    assert evaluate("return 1") == 1
+    lua._idle[-1]._socket.settimeout(0.2)
+    os.kill(lua._idle[-1]._process.pid, signal.SIGSTOP)
+    assert str(evaluate("return 2")).endswith(lua.NO_EFFECT)
+    assert evaluate("return 3") == 3
+
+
+def test_process_ends_with_its_connection(evaluate):
+    evaluate("return 1")
+    process = lua._idle.pop()
+    process._socket.close()
+    assert process._process.wait(60) == 0
 
 
 def test_metamethods_of_a_reply_do_not_run(evaluate):
@@ -98,6 +129,7 @@ def test_script_has_no_access_to_the_process(evaluate, name):
         "redis.call = nil",
         "rawset(redis, 'call', 1)",
         "string.rep = nil",
+        "rawset(select(2, pairs(math)), 'pi', 3)",
         "getmetatable('').__index.rep = nil",
         "getmetatable(cjson.null).__gc = error",
         "\x1bLuaQ",
@@ -110,14 +142,14 @@ def test_script_cannot_change_what_other_scripts_see(evaluate, source):
 def test_cache_evicts_the_least_recently_used_script(monkeypatch):
     monkeypatch.setattr(scripts, "MAX_SCRIPTS", 3)
     cache = ScriptCache()
-    used, unused = cache.load(b"return 'used'"), cache.load(b"return 'unused'")
+    used, unused = (cache.load(b"return '%b'" % name, new_budget()) for name in (b"u", b"un"))
     for n in range(10):
         assert cache.find(used) is not None
-        cache.load(b"return %d" % n)
+        cache.load(b"return %d" % n, new_budget())
     assert cache.find(unused) is None and len(cache._scripts) == 3
 
 
 def test_without_lupa_the_error_says_what_to_install(monkeypatch):
-    monkeypatch.setitem(sys.modules, "dynamo_ray.redis.lua", None)
+    monkeypatch.setattr(scripts, "find_spec", lambda name: None)
     with pytest.raises(CommandError, match=r"pip install 'dynamo-ray\[lua\]'"):
-        ScriptCache().load(b"return 1")
+        ScriptCache().load(b"return 1", new_budget())

@@ -76,7 +76,7 @@ def unknown_writes_are_retried(patch):
         lambda one, *more: one.code == Code.UNKNOWN or is_retried(one, *more),
     )
     begin = Job.__init__  # a write often fails only at its job's deadline, so leave time to retry
-    patch.setattr(Job, "__init__", lambda job, steps, to, at: begin(job, steps, to, at + 2))
+    patch.setattr(Job, "__init__", lambda job, *first: begin(job, *first[:-1], first[-1] + 2))
 
 
 def unknown_is_reported_as_not_done(patch):
@@ -85,7 +85,9 @@ def unknown_is_reported_as_not_done(patch):
 
 def watch_is_not_checked(patch):
     patch.setattr(
-        transactions, "_run_if_unchanged", lambda _, steps, cell, __: run_steps(cell, steps)
+        transactions,
+        "_run_if_unchanged",
+        lambda _, steps, budget, cell, __: run_steps(cell, steps, budget),
     )
 
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.redis.budget import Budget, Cost, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead
 
 Words = Sequence[bytes]
 """A command's name and arguments."""
 StepFunction = Callable[[Cell, Words], Any]
-# Each step may copy the value, so this bounds the time and the memory that one job takes.
-MAX_WORK_BYTES = 256 * 1024 * 1024
-TOO_MUCH_WORK = "ERR too many commands on one large value at once; send fewer of them together"
 
 
 class ClusterError(CommandError):
@@ -36,32 +34,43 @@ class Step(NamedTuple):
     writes: bool
 
 
-def run_steps(cell: Cell, steps: Sequence[Step]) -> list[Any]:
-    """Run steps on a cell in order, and return their replies, which may be errors."""
+def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
+    """Run steps on a cell in order, and return their replies, which may be errors.
+
+    Raises NeedsRead or OverBudget.
+    """
     replies: list[Any] = []
-    saved, work = cell.save(), 0
     for _, function, words, _ in steps:
+        budget.check()
         try:
-            replies.append(function(cell, words))
-        except CommandError as error:
-            replies.append(error.with_traceback(None))
-        except NeedsRead:
+            reply = function(cell, words)
+        except OverBudget:
             raise
-        except Exception as bug:  # it must not keep the key's other jobs waiting for ever
-            cell.restore(saved)
-            return [InternalError(bug)] * len(steps)
-        if len(replies) < len(steps) and (work := work + cell.size) > MAX_WORK_BYTES:
-            cell.restore(saved)
-            return [CommandError(TOO_MUCH_WORK)] * len(steps)
+        except CommandError as error:
+            reply = error.with_traceback(None)
+        budget.hold(reply)
+        replies.append(reply)
     return replies
 
 
 class Job:
     """The steps of one connection on one key, which take effect atomically."""
 
-    __slots__ = ("deadline", "must_read", "needs_cluster_time", "replies", "steps", "to", "tries")
+    __slots__ = (
+        "_budget",
+        "_cost",
+        "deadline",
+        "must_read",
+        "needs_cluster_time",
+        "replies",
+        "steps",
+        "to",
+        "tries",
+    )
 
-    def __init__(self, steps: Sequence[Step], to: Any, deadline: float) -> None:
+    def __init__(self, steps: Sequence[Step], budget: Budget, to: Any, deadline: float) -> None:
+        self._budget = budget
+        self._cost: Cost | None = None  # of the last run
         self.steps = steps
         self.to = to
         self.deadline = deadline
@@ -72,6 +81,26 @@ class Job:
         self.needs_cluster_time = False
         """True if the owners have refused an operation id of the job for its timestamp."""
         self.tries = 0
+
+    def run(self, cell: Cell) -> None:
+        """Run the steps and set `replies`, or raise NeedsRead. Only the last run is charged."""
+        budget, saved, self.replies = self._budget, cell.save(), []
+        if self._cost is not None:
+            budget.refund(self._cost)
+        before = budget.cost
+        try:
+            with budget:
+                self.replies = run_steps(cell, self.steps, budget)
+        except NeedsRead:
+            raise
+        except Exception as error:  # even a bug must not keep the key's other jobs waiting for ever
+            cell.restore(saved)
+            reply = budget.excess if isinstance(error, OverBudget) else InternalError(error)
+            self.replies = [reply] * len(self.steps)
+            budget.add_bytes(before[0] - budget.held_bytes)
+        finally:
+            after = budget.cost
+            self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def fail(self, text: str) -> None:
         self.replies = [ClusterError(text)] * len(self.steps)

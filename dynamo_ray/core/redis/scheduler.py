@@ -25,7 +25,7 @@ from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.redis.cell import KEEP, Cell, NeedsRead
 from dynamo_ray.core.redis.failures import CONTENDED, OVERLOADED, error_text, is_retried
-from dynamo_ray.core.redis.jobs import Job, run_steps
+from dynamo_ray.core.redis.jobs import Job
 from dynamo_ray.core.redis.lanes import Lane, Request, Row
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -95,7 +95,7 @@ class Scheduler:
             # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
             job = self._with_invalid_key.pop()
             cell = Cell.inspected(job.steps[0].key, self._limits, wall_ms, None, 0)
-            job.replies = run_steps(cell, job.steps)
+            job.run(cell)
             self.finished.append(job)
         if self._paused:
             due = [row for at, row in self._paused if at <= now]
@@ -181,7 +181,7 @@ class Scheduler:
         """Return a row that runs the job without a read of its key, or None if there is none."""
         cell = Cell(key, self._limits, self._wall_ms)
         try:
-            job.replies = run_steps(cell, job.steps)
+            job.run(cell)
         except NeedsRead as needed:
             if needed.shortcut is None or job.must_read or len(job.steps) > 1:
                 return None
@@ -255,7 +255,7 @@ class Scheduler:
     def _on_read(self, row: Row, cell: Cell) -> None:
         try:
             for job in row.jobs:
-                job.replies = run_steps(cell, job.steps)
+                job.run(cell)
         except NeedsRead:  # the cell has been read, so it needs what only INSPECT shows
             self._inspections.rows.append(row)
             return

@@ -1,0 +1,146 @@
+"""The limits on the CPU time and the memory of a Redis command, script or transaction.
+
+Whatever makes replies charges them here: steps, scripts, listings, and the joining of a
+transaction's replies. A single step is not interrupted, so its work must be linear in its input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dynamo_ray.core.redis.cell import Refusal
+from dynamo_ray.core.settings import MIB
+
+MAX_CPU_S = 1.0
+MAX_SCRIPT_S = 0.25  # the part of it that may go to scripts
+KEY_S = 20e-6  # what each key adds to it, if other clients get their turn between the keys
+COMMAND_S = 15e-6  # what each command of a transaction adds to it; a simple one needs less
+MAX_BYTES = 256 * MIB
+ITEM_BYTES = 256  # more than an item's memory, because it also bounds the time to encode a reply
+# While all budgets together hold more than the first number, each may hold only the second.
+CROWDED = (512 * MIB, 16 * MIB), (768 * MIB, 64 * 1024)
+Cost = tuple[int, float, float]
+"""Bytes, CPU time, and the part of that time that went to scripts."""
+
+
+class OverBudget(Refusal):
+    """Raised if a command has used up its budget. As a step's reply, it means "no effect"."""
+
+    def __init__(self, code: str, cause: str) -> None:
+        super().__init__(f"{code} {cause}, so it had no effect; send less at once")
+        self.code, self.cause = code, cause
+
+
+class Budgets:
+    """What the budgets of one coordinator share. `clock` returns the CPU time in seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.clock = clock
+        self.held_bytes = 0
+
+
+class Budget:
+    """The costs of one command, transaction or window of a pipeline.
+
+    Time counts inside `with budget:`. Once a limit is passed, every later check fails too.
+    """
+
+    __slots__ = (
+        "_all",
+        "_cpu_s",
+        "_depth",
+        "_excess",
+        "_max_s",
+        "_since",
+        "held_bytes",
+        "script_s",
+    )
+
+    def __init__(self, budgets: Budgets) -> None:
+        self.held_bytes = self._depth = 0
+        self.script_s = self._cpu_s = self._since = 0.0
+        self._all, self._max_s = budgets, MAX_CPU_S
+        self._excess: tuple[str, str] | None = None
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._since = self._all.clock()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._cpu_s += self._all.clock() - self._since
+
+    @property
+    def cost(self) -> Cost:
+        return self.held_bytes, self._cpu_s, self.script_s
+
+    @property
+    def excess(self) -> OverBudget | None:
+        """The error for the limit that has been passed, if any."""
+        return None if self._excess is None else OverBudget(*self._excess)
+
+    def check(self) -> None:
+        """Raise OverBudget if no further work may begin."""
+        running_s = self._all.clock() - self._since if self._depth else 0.0
+        if self._excess or self._cpu_s + running_s > self._max_s:
+            cause = f"the command or transaction needs more than {MAX_CPU_S:g} s of CPU time"
+            raise self._exceed("ERR", cause)
+
+    def hold(self, reply: Any) -> None:
+        """Count the memory of a reply until `release`. Raises OverBudget."""
+        self.add_bytes(size_of(reply, MAX_BYTES))
+        if self.held_bytes > MAX_BYTES:
+            cause = f"the command or transaction needs a reply of more than {MAX_BYTES >> 20} MiB"
+            raise self._exceed("ERR", cause)
+        for total, each in CROWDED:
+            if self.held_bytes > each and self._all.held_bytes > total:
+                cause = "the command or transaction found the memory full of other clients' replies"
+                raise self._exceed("OVERLOADED", cause)
+
+    def add_bytes(self, count: int) -> None:
+        self.held_bytes += count
+        self._all.held_bytes += count
+
+    def add_script(self, cpu_s: float) -> None:
+        """Count the time of a script, which the clock misses because it runs in another process."""
+        self.script_s += cpu_s
+        self._cpu_s += cpu_s
+
+    def refund(self, cost: Cost) -> None:
+        held_bytes, cpu_s, script_s = cost
+        self.add_bytes(-held_bytes)
+        self._cpu_s = max(0.0, self._cpu_s - cpu_s)
+        self.script_s -= script_s
+
+    def grant(self, keys: int) -> None:
+        """Allow the time for further keys, in a new turn of the event loop."""
+        self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S)
+
+    def extend(self, commands: int) -> None:
+        """Allow the time for a transaction's commands, whose number its size limits."""
+        self._max_s += commands * COMMAND_S
+
+    def release(self) -> None:
+        self.add_bytes(-self.held_bytes)
+
+    def _exceed(self, code: str, cause: str) -> OverBudget:
+        self._excess = self._excess or (code, cause)
+        return OverBudget(*self._excess)
+
+
+def size_of(reply: Any, most: int) -> int:
+    """Return the bytes that a reply counts as. Counting stops soon after they exceed `most`."""
+    if isinstance(reply, (bytes, str)):
+        return ITEM_BYTES + len(reply)
+    size = ITEM_BYTES
+    if isinstance(reply, (list, tuple, dict)):
+        for item in reply.items() if isinstance(reply, dict) else reply:
+            if size > most:
+                break
+            size += size_of(item, most - size)
+    elif isinstance(reply, Exception):
+        size += len(str(reply))
+    return size

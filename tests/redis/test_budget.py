@@ -1,0 +1,191 @@
+"""No command, script or transaction gets past the limits on memory and CPU time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.core.redis import budget
+from tests.redis.harness import Error, RedisClient, request, serving
+from tests.server.loopback import HOST, run
+
+MIB = 2**20
+MAX_GROWTH_BYTES, MAX_CPU_S, MAX_BLOCKED_S = 800 * MIB, 10, 3
+
+
+def transaction(*commands):
+    return [("MULTI",), *commands, ("EXEC",)]
+
+
+def script(source, key="big0"):
+    return "EVAL", source, 1, key
+
+
+SAME_STRING = "local s, t = ('x'):rep(1e6), {} for i = 1, 2500 do t[i] = s end "
+SLOW_PATTERNS = [b"[\0-\xff]" * 1600 + b"%d" % n for n in range(100)]
+# Unchecked, each would take gigabytes or minutes. The last reply must be an error.
+REFUSED = {
+    "copies on many keys": transaction(*[("GETRANGE", f"big{n}", 1, -1) for n in range(12)] * 250),
+    "arguments of a script": [script(SAME_STRING + "return redis.call('del', unpack(t))")],
+    "LCS": transaction(*[("LCS", "a", "b", "LEN")] * 2000),
+    "one key many times": [("MGET", *["big0"] * 5000)],
+    "replies inside a script": [
+        script("local t = {} for i = 1, 5000 do t[i] = KEYS[1] end redis.call('mget', unpack(t))")
+    ],
+    "copies after WATCH": [("WATCH", "big0"), *transaction(*[("GETRANGE", "big0", 1, -1)] * 5000)],
+    "bits": transaction(*[("BITPOS", f"big{n}", 1) for n in range(12)] * 2000),
+    "writes": transaction(*[("SETRANGE", f"big{n}", 9, "x") for n in range(12)] * 4000),
+    "replies of scripts": transaction(*[("EVAL", "return ('x'):rep(2^24)", 0)] * 300),
+    "backtracking": [script("return ('a'):rep(99):find(('a*'):rep(20) .. 'b')")],
+    "JSON": [script(SAME_STRING + "return cjson.encode(t)")],
+    "commands without keys": transaction(*[("COMMAND",)] * 50_000),
+    "one large reply without keys": [("COMMAND", "INFO", *["get"] * 400_000)],
+    "patterns": transaction(*[("CONFIG", "GET", *SLOW_PATTERNS[:64])] * 20),
+    "matching": [("KEYS", b"*" + b"[ab]" * 500 + b"c*")],
+}
+QUICK = "copies on many keys", "arguments of a script", "LCS", "backtracking"
+# These are within the limits one by one, so other clients must get their turn between them.
+PIPELINES = {
+    "pipeline of LCS": [("LCS", "a", "b", "LEN")] * 100,
+    "pipeline of patterns": [("CONFIG", "GET", pattern) for pattern in SLOW_PATTERNS],
+}
+
+
+class Capped:
+    """A cluster in a process of its own, which the kernel ends if it exceeds the caps."""
+
+    def __init__(self, process):
+        self.pid = process.pid
+        self._port, self._token = process.stdout.readline().split()
+
+    async def redis(self):
+        client = RedisClient(*await asyncio.open_connection(HOST, int(self._port)))
+        assert await client("AUTH", self._token) == "OK"
+        return client
+
+    def cpu_s(self):
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
+
+    def cap(self):
+        size = int(Path(f"/proc/{self.pid}/statm").read_text().split()[0]) * resource.getpagesize()
+        resource.prlimit(self.pid, resource.RLIMIT_AS, (size + MAX_GROWTH_BYTES, -1))
+        resource.prlimit(self.pid, resource.RLIMIT_CPU, (int(self.cpu_s()) + MAX_CPU_S, -1))
+
+    async def fill(self):
+        redis = await self.redis()
+        values = {f"big{n}": bytes(MIB) for n in range(12)}
+        values |= {"a": b"ab" * 8192, "b": b"bba" * 5461}
+        values |= {b"a" * 1020 + b"%d" % n: b"" for n in range(2000)}
+        lines = [request("SET", *pair) for pair in values.items()]
+        for group in [*lines[:14], *(b"".join(lines[at : at + 50]) for at in range(14, 2014, 50))]:
+            for _ in range(20):  # a busy machine may miss a time-out
+                redis.writer.write(group)
+                if {await redis.read() for _ in range(group.count(b"SET"))} == {"OK"}:
+                    break
+        redis.writer.close()
+
+    async def last_reply(self, commands):
+        """Send commands, and check that PING is answered meanwhile. Return the last reply."""
+        redis, other = await self.redis(), await self.redis()
+        self.cap()
+        redis.writer.write(b"".join(request(*words) for words in commands))
+
+        async def read_all():
+            return [await redis.read() for _ in commands][-1]
+
+        reading = asyncio.create_task(read_all())
+        while not reading.done():
+            before_s = self.cpu_s()
+            assert await other("PING") == "PONG"
+            assert self.cpu_s() - before_s < MAX_BLOCKED_S
+            await asyncio.sleep(0.02)
+        for client in (redis, other):
+            client.writer.close()
+        return reading.result()
+
+
+@pytest.fixture(scope="module")
+def capped(tmp_path_factory):
+    if sys.platform != "linux":
+        pytest.skip("the caps need Linux")
+    command = [sys.executable, "-m", "tests.redis.capped", tmp_path_factory.mktemp("nodes")]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=Path(__file__).parents[2], **pipes) as process:
+        try:
+            cluster = Capped(process)
+            asyncio.run(cluster.fill())
+            yield cluster
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in REFUSED]
+)
+def test_input_is_refused_within_the_caps_while_ping_is_answered(capped, name):
+    reply = asyncio.run(capped.last_reply(REFUSED[name]))
+    reply = reply[-1] if name == "replies of scripts" and isinstance(reply, list) else reply
+    assert isinstance(reply, Error) and ("MiB" in reply or "CPU time" in reply), str(reply)[:200]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PIPELINES)
+def test_slow_pipeline_is_answered_and_lets_ping_through(capped, name):
+    assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
+
+
+def test_transaction_over_its_time_says_whether_it_had_an_effect(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, ticks = await cluster.redis(), count()
+            await redis("SET a v")
+            cluster.server().store.budgets.clock = lambda: next(ticks) / 100
+            appends = ["APPEND a v"] * 60
+            for first in ("PING", "WATCH a"):
+                *_, reply = await redis.pipeline(first, "MULTI", *appends, "EXEC")
+                assert reply.code == "ERR" and "CPU time, so it had no effect" in reply
+                assert await redis("GET a") == b"v"
+            *_, reply = await redis.pipeline("MULTI", "SET b 1", *appends, "EXEC")
+            assert reply.code == "UNKNOWN"
+            assert await redis("MGET a b") == [b"v", b"1"]
+            assert cluster.server().store.budgets.held_bytes == 0
+
+    run(scenario())
+
+
+def test_commands_that_run_again_after_conflicts_are_charged_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "MAX_BYTES", 15_000)
+
+    async def swap(redis):
+        return [await redis("GETSET a", "v" * 4000) for _ in range(30)]
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            clients = [await cluster.redis(name) for name in ("c1", "c2")]
+            for replies in await asyncio.gather(*map(swap, clients)):
+                assert not any(isinstance(reply, Error) for reply in replies)
+
+    run(scenario())
+
+
+def test_large_replies_fail_while_too_many_are_being_collected(tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "CROWDED", [(9000, 2000)])
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis("SET a", "v" * 1000)
+            assert (await redis("MGET", *["a"] * 7)).code == "OVERLOADED"
+            assert len(await redis("MGET", *["a"] * 6)) == 6
+            await redis.pipeline("KEYS *", "COMMAND", "COPY a b", "EVAL 'return 1' 0", "FLUSHDB")
+            assert cluster.server().store.budgets.held_bytes == 0
+
+    run(scenario())
