@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple
@@ -51,6 +51,8 @@ class Command(NamedTuple):
     writes: bool = READS
     keys: tuple[int, int, int] = NO_KEYS
     """The positions of the first and the last key, and the distance between keys."""
+    prepare: Callable[[Any, Words], Callable[[], Awaitable[None]] | None] | None = None
+    """Given the session and the words, it may return work to await first. MULTI skips that."""
 
     @property
     def is_on_keys(self) -> bool:
@@ -68,6 +70,11 @@ def _step(name: str, arity: int, writes: bool, function: StepFunction) -> Comman
 def _each(name: str, writes: bool, function: StepFunction, combine: Join) -> Command:
     plan = partial(strings.each_key, function, writes, combine)
     return Command(name, -2, Role.PLAN, plan, writes, ALL_KEYS)
+
+
+def _evalsha(name: str, writes: bool) -> Command:
+    plan = partial(scripts.evalsha, writes)
+    return Command(name, -3, Role.PLAN, plan, writes, prepare=scripts.prepare_evalsha)
 
 
 _TABLE = (
@@ -114,6 +121,7 @@ _TABLE = (
     Command("mset", -3, Role.PLAN, strings.mset, WRITES, PAIRS),
     Command("msetnx", -3, Role.PLAN, strings.msetnx, WRITES, PAIRS),
     Command("lcs", -3, Role.PLAN, lcs.lcs, READS, TWO_KEYS),
+    Command("memory", -2, Role.PLAN, introspection.memory, READS, (2, 2, 1)),
     Command("copy", -3, Role.ALONE, keyspace.copy, WRITES, TWO_KEYS),
     Command("scan", -2, Role.ALONE, keyspace.scan),
     Command("keys", 2, Role.ALONE, keyspace.keys),
@@ -128,8 +136,8 @@ _TABLE = (
     Command("unwatch", 1, Role.LOCAL, transactions.unwatch),
     Command("eval", -3, Role.PLAN, partial(scripts.eval_, WRITES), WRITES),
     Command("eval_ro", -3, Role.PLAN, partial(scripts.eval_, READS)),
-    Command("evalsha", -3, Role.PLAN, partial(scripts.evalsha, WRITES), WRITES),
-    Command("evalsha_ro", -3, Role.PLAN, partial(scripts.evalsha, READS)),
+    _evalsha("evalsha", WRITES),
+    _evalsha("evalsha_ro", READS),
     Command("script", -2, Role.ALONE, scripts.script),
     Command("function", -2, Role.LOCAL, scripts.function),
     Command("auth", -2, Role.ALONE, clients.auth),
@@ -142,7 +150,7 @@ _TABLE = (
     Command("reset", 1, Role.CONTROL, clients.reset),
     Command("command", -1, Role.LOCAL, introspection.command),
     Command("config", -2, Role.LOCAL, introspection.config),
-    Command("info", -1, Role.LOCAL, introspection.info),
+    Command("info", -1, Role.LOCAL, introspection.info, prepare=introspection.prepare_info),
     Command("role", 1, Role.LOCAL, introspection.role),
     Command("time", 1, Role.LOCAL, introspection.time),
     Command("wait", 3, Role.LOCAL, introspection.wait),

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.redis.cell import CommandError
-from dynamo_ray.core.redis.jobs import Words
+from dynamo_ray.core.redis.cell import Cell, CommandError
+from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.settings import MIB
 from dynamo_ray.redis.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.patterns import Pattern
+from dynamo_ray.redis.plans import Plan
 from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import Reply, Status, Text
 
@@ -20,14 +23,31 @@ if TYPE_CHECKING:
 
 REDIS_VERSION = "7.2.0"  # clients decide by this version which commands and options to use
 MAX_PATTERNS = 64
+KEY_OVERHEAD = 300  # about what an owner needs for an exact key besides its name and value
+
+
+def _wanted(words: Words) -> set[bytes]:
+    return {word.lower() for word in words[1:]} or {b"default"}
+
+
+def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
+    """Return the work that counts the keys, if INFO needs it."""
+    wanted, count = _wanted(words), session.server.key_count
+    # Some clients send a plain INFO whenever they connect, which must not list all keys.
+    is_asked = wanted & {b"keyspace", b"all", b"everything"} or (
+        b"default" in wanted and session.is_past_handshake
+    )
+    session.is_past_handshake = True
+    return count.refresh if is_asked and count.is_due else None
 
 
 def info(session: Session, words: Words) -> Text:
-    """Describe this coordinator. There is no section `keyspace`, because it would need a scan."""
-    wanted = {word.lower() for word in words[1:]} or {b"default"}
-    if wanted == {b"keyspace"}:
-        raise unsupported("INFO keyspace", "no member counts all keys; use DBSIZE")
-    sections = _sections(session.server)
+    """Describe this coordinator, and the keys as of their last count."""
+    wanted, sections = _wanted(words), _sections(session.server)
+    if (keys := session.server.key_count.latest) is not None:
+        sections[b"keyspace"] = {"db0": f"keys={keys}"} if keys else {}
+    elif wanted == {b"keyspace"}:
+        raise CommandError("ERR the keys have not been counted yet; ask again, or use DBSIZE")
     if wanted & {b"all", b"everything"}:
         wanted |= sections.keys()
     elif b"default" in wanted:
@@ -43,6 +63,7 @@ def info(session: Session, words: Words) -> Text:
 
 
 def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
+    used = server.used_memory()
     return {
         b"server": {
             "redis_version": REDIS_VERSION,
@@ -58,7 +79,11 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
             "maxclients": server.max_connections,
             "blocked_clients": 0,
         },
-        b"memory": {"maxmemory_policy": "noeviction"},
+        b"memory": {
+            "used_memory": used,
+            "used_memory_human": f"{used / MIB:.2f}M",
+            "maxmemory_policy": "noeviction",
+        },
         b"persistence": {"loading": 0, "aof_enabled": 1},
         b"stats": {
             "total_connections_received": server.accepted,
@@ -71,6 +96,18 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
         b"errorstats": {f"errorstat_{code}": f"count={n}" for code, n in server.errors.items()},
         b"cluster": {"cluster_enabled": 0},
     }
+
+
+def memory(session: Session, words: Words) -> Plan:
+    """MEMORY USAGE: an estimate of the bytes that a key takes at each of its owners."""
+    match [word.upper() for word in words[1:6]]:
+        case [b"USAGE", _] | [b"USAGE", _, b"SAMPLES", _]:
+            return Plan([Step(words[2], _usage, (), False)])
+    raise unknown_subcommand(words, "USAGE")
+
+
+def _usage(cell: Cell, words: Words) -> int | None:
+    return None if cell.value is None else len(cell.key) + cell.size + KEY_OVERHEAD
 
 
 def config(session: Session, words: Words) -> Reply:

@@ -83,7 +83,7 @@ class Pipeline:
         queued, session.budget = session.transaction, Budget(session.server.store.budgets)
         outcome = session.execute(words)
         if type(outcome) is Plan:
-            self.is_busy = True
+            self.is_busy = session.is_past_handshake = True
             self.running_bytes = self.parser.command_bytes + (queued.size if queued else 0)
             self._begin_window(outcome, 1 if queued else self._window)
         elif type(outcome) is CoroutineType:
@@ -149,7 +149,10 @@ class Pipeline:
         except Exception:
             _log.exception("unexpected error in a Redis command")
             reply = CommandError(INTERNAL_ERROR)
-        self._on_replies([constant(reply)], [])
+        if type(reply) is Plan:
+            self._begin_window(reply, 1)
+        else:
+            self._on_replies([constant(reply)], [])
 
     def _on_replies(self, plans: Sequence[Plan], replies: list[Reply]) -> None:
         self.is_busy, self.running_bytes = False, 0

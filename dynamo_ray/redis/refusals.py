@@ -49,7 +49,7 @@ _GROUPS = {
     "there is only database 0; use a key prefix for each program": "MOVE SWAPDB",
     "there are no functions; use EVAL": "FCALL FCALL_RO",
     "values have no Redis encoding here; use GET and SET, or `dynamo-ray dump --exact`": (
-        "DUMP MEMORY MIGRATE OBJECT RESTORE"
+        "DUMP MIGRATE OBJECT RESTORE"
     ),
     "every coordinator serves all keys; connect as to a single Redis, without cluster mode": (
         "ASKING CLUSTER SENTINEL"

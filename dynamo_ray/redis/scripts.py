@@ -4,25 +4,34 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from hashlib import sha1
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo_ray import runtime
 from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.jobs import Step, Words
+from dynamo_ray.core.redis.own_keys import OWN_PREFIX
 from dynamo_ray.redis import lua
 from dynamo_ray.redis.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.plans import Plan
 from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import OK, Reply
+from dynamo_ray.redis.strings import get
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.session import Session
 
 MAX_SCRIPTS, MAX_SOURCE_BYTES = 2000, 2 * 1024 * 1024  # of all cached scripts together
 MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
+# After NOSCRIPT, redis-py loads the script and tries once more, maybe on another connection. So
+# SCRIPT LOAD also stores the source for a while, where the other coordinators find it.
+SHARED_PREFIX, SHARED_S = OWN_PREFIX + b"script:", 60
+DIGEST_BYTES = 40
 NO_LUA = (
     "ERR scripts need the package lupa; run `pip install 'dynamo-ray[lua]'` on every machine of"
     " the cluster"
@@ -59,6 +68,8 @@ class ScriptCache:
         self._scripts: OrderedDict[bytes, Script] = OrderedDict()
         self._size = 0
         self._has_lua = False
+        self.ignores_shared_until = 0.0
+        """The time at which all scripts that were shared before SCRIPT FLUSH have expired."""
 
     def load(self, source: bytes, budget: Budget) -> bytes:
         """Check a script unless it is cached, and return its SHA-1."""
@@ -84,7 +95,7 @@ class ScriptCache:
 
     def clear(self) -> None:
         self._scripts.clear()
-        self._size = 0
+        self._size, self.ignores_shared_until = 0, runtime.monotonic() + SHARED_S
 
 
 def eval_(may_write: bool, session: Session, words: Words) -> Plan:
@@ -122,6 +133,33 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
     return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), run_without_key)
 
 
+def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
+    """Return the work that looks for an unknown script among those that were loaded elsewhere."""
+    cache, digest = session.server.scripts, words[1]
+    if len(digest) != DIGEST_BYTES or cache.find(digest) is not None:
+        return None
+
+    async def fetch() -> None:
+        step = Step(SHARED_PREFIX + digest.lower(), get, (), False)
+        with suppress(CommandError):  # after NOSCRIPT, the client sends the script
+            (source,) = await session.server.store.results([step])
+            if source is not None:
+                cache.load(source, session.budget)
+
+    return fetch if runtime.monotonic() >= cache.ignores_shared_until else None
+
+
+async def _load(session: Session, source: bytes) -> bytes:
+    digest = session.server.scripts.load(source, session.budget)
+
+    def share(cell: Cell, _: Words) -> None:
+        cell.put_own(source, cell.now_ms + 1000 * SHARED_S)
+
+    with suppress(CommandError):  # it is loaded here even if the cluster is full
+        await session.server.store.results([Step(SHARED_PREFIX + digest, share, (), True)])
+    return digest
+
+
 def _key_count(words: Words) -> int:
     count = integer(words[2])
     if count < 0:
@@ -135,7 +173,7 @@ def script(session: Session, words: Words) -> Reply:
     cache = session.server.scripts
     match [words[1].upper(), *words[2:]]:
         case [b"LOAD", source]:
-            return cache.load(source, session.budget)
+            return _load(session, source)
         case [b"EXISTS", _, *_]:
             return [int(cache.find(digest) is not None) for digest in words[2:]]
         case [b"FLUSH", *mode] if b"".join(mode).upper() in (b"", b"SYNC", b"ASYNC"):

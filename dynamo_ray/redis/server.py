@@ -7,7 +7,7 @@ import logging
 import math
 import resource
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from dynamo_ray import runtime
 from dynamo_ray.core.metrics.families import Rows
@@ -16,6 +16,7 @@ from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.redis.connection import Connection
 from dynamo_ray.redis.cursors import Cursors
+from dynamo_ray.redis.key_count import KeyCount
 from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.redis.scripts import ScriptCache
 from dynamo_ray.redis.store import Ask, Store
@@ -36,9 +37,13 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 
 class RedisServer:
-    def __init__(self, ask: Ask, settings: Settings, passwords: Iterable[str]) -> None:
+    def __init__(
+        self, ask: Ask, settings: Settings, passwords: Iterable[str], used_memory: Callable[[], int]
+    ) -> None:
         self.settings = settings
+        self.used_memory = used_memory
         self.store = Store(ask, settings)
+        self.key_count = KeyCount(self.store)
         self.plain_gets = PlainGets(ask, settings.times.timeout_s)
         self.cursors = Cursors()
         self.scripts = ScriptCache()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -37,6 +38,8 @@ class Session:
         self.began = runtime.monotonic()
         self.lib_info: dict[bytes, bytes] = {}  # set by CLIENT SETINFO
         self.has_quit = False
+        self.is_past_handshake = False
+        """True once the client has asked for INFO or used a key."""
         self.budget = Budget(server.store.budgets)
         """The budget of the commands that are running."""
         self.reset()
@@ -65,7 +68,7 @@ class Session:
         return is_quick and self.transaction is None
 
     def execute(self, words: Words) -> Reply:
-        """Begin a command. Return its reply, its Plan, or a coroutine that returns the reply."""
+        """Begin a command. Return its reply, its Plan, or a coroutine that returns either."""
         command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
         try:
             is_ready = self.is_authenticated and self.has_database
@@ -76,6 +79,8 @@ class Session:
                 return self._queue(self.transaction, command, words)
             if command.role is STEP:
                 return Plan((Step(words[1], command.function, words, command.writes),))
+            if command.prepare is not None and (first := command.prepare(self, words)):
+                return self._after(first, command, words)
             return command.function(self, words)
         except CommandError as error:
             # As in Redis, a nested MULTI leaves the transaction intact.
@@ -83,6 +88,12 @@ class Session:
             if self.transaction is not None and not is_nested:
                 self.transaction.fail()
             return error.with_traceback(None)
+
+    async def _after(
+        self, first: Callable[[], Awaitable[None]], command: Command, words: Words
+    ) -> Reply:
+        await first()
+        return command.function(self, words)
 
     def run_in_script(self, cell: Cell | None, may_write: bool, words: Words) -> Reply:
         """Run a script's command on the cell of the script's key. Raises CommandError."""

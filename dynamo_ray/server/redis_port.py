@@ -16,6 +16,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.redis.listener import RedisListener
 from dynamo_ray.redis.scripts import has_lua
 from dynamo_ray.redis.server import RedisServer
+from dynamo_ray.server import host
 from dynamo_ray.wire.encryption import SECRET
 from dynamo_ray.wire.keys import client_token
 
@@ -34,7 +35,8 @@ NEEDS_UPGRADE = Refused(
 
 class RedisPort:
     def __init__(self, coordinator: CoordinatorServer, secrets: list[bytes]) -> None:
-        self.server = RedisServer(self._ask, coordinator.settings, map(client_token, secrets))
+        passwords = map(client_token, secrets)
+        self.server = RedisServer(self._ask, coordinator.settings, passwords, host.resident)
         self.port: int | None = None
         self._coordinator = coordinator
         self._listener: RedisListener | None = None
@@ -51,6 +53,7 @@ class RedisPort:
     def close(self) -> None:
         """Stop listening, and close all connections at once."""
         self._stop_listening()
+        self.server.key_count.cancel()
         for connection in tuple(self.server.connections):
             connection.abort()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.redis import store
 from dynamo_ray.redis.commands import COMMANDS
 from dynamo_ray.redis.plain_gets import MAX_GETS, keys_of_gets
 from dynamo_ray.redis.refusals import REASONS, WRONG_DATABASE
@@ -61,7 +62,7 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
         "JSON.SET a . 1": "no modules",
         "CLIENT TRACKING ON": "switch it off",
         "CONFIG SET maxmemory 1": "dynamo-ray start",
-        "INFO keyspace": "use DBSIZE",
+        "MEMORY DOCTOR": "use MEMORY with USAGE",
         f"DEL {'a ' * 100_001}": "split it",
         'SET "" v': "1 to 1024 bytes",
         f"MSET b 1 {'k' * 1025} 2": "1 to 1024 bytes",
@@ -243,6 +244,42 @@ def test_get_that_fails_on_the_fast_path_keeps_its_place_among_the_replies(tmp_p
             await asyncio.sleep(0.1)
             assert (await redis("PING")).code == "UNAVAILABLE"
             assert await redis.read() == "PONG"
+
+    run(scenario())
+
+
+def test_info_and_memory_show_what_redis_cli_asks_for(tmp_path, monkeypatch):
+    async def keys(redis, line="INFO"):
+        return re.findall(rb"db0:keys=(\d+)", await redis(line))
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, newcomer = await cluster.redis(), await cluster.redis()
+            await redis("MSET a 1 b", "v" * 1000)
+            assert re.search(rb"\nused_memory:[1-9]\d+\r", await redis("INFO memory"))
+            assert 1001 < await redis("MEMORY USAGE b SAMPLES 0") < 2000
+            assert await redis("MEMORY USAGE missing") is None
+            assert [await keys(newcomer), await keys(newcomer)] == [[], [b"2"]]
+            monkeypatch.setattr(store, "PAGE_KEYS", 2)
+            for key, shown in [("c", b"3"), ("d", b"3")]:  # counts of several pages are rare
+                await redis("SET", key, 1)
+                assert await keys(redis, "INFO keyspace") == [shown]
+            await asyncio.sleep(10)
+            assert await keys(redis) == [b"4"]
+
+    run(scenario())
+
+
+def test_script_that_was_just_loaded_is_found_by_every_coordinator(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            first, second = await cluster.redis("c1"), await cluster.redis("c2")
+            digest = await first("SCRIPT LOAD", "return redis.call('incr', KEYS[1])")
+            line = f"EVALSHA {digest.decode()} 1 n"
+            assert await second.pipeline(line, "INCR n", line, "KEYS *") == [1, 2, 3, [b"n"]]
+            assert (await second.pipeline("SCRIPT FLUSH", line))[1].code == "NOSCRIPT"
+            await asyncio.sleep(61)
+            assert (await second(line)).code == "NOSCRIPT"
 
     run(scenario())
 

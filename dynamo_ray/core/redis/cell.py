@@ -153,7 +153,8 @@ class Cell:
     @property
     def is_own(self) -> bool:
         """True if dynamo_ray keeps the key for itself."""
-        return is_own(self.key) or (may_be_head(self.key) and is_head(self.value))
+        is_doubtful = not self.is_changed and may_be_head(self.key)
+        return is_own(self.key) or (is_doubtful and is_head(self.value))
 
     # ---- changing
 
@@ -168,7 +169,7 @@ class Cell:
             raise NeedsRead(shortcut)
 
     def _check_owner(self) -> None:
-        if not self.is_changed and self.is_own:
+        if self.is_own:
             raise Refusal(PROTECTED)
 
     def check_size(self, value_bytes: int) -> None:
@@ -186,6 +187,12 @@ class Cell:
         else:
             self._value, self._expiry_ms = value, max(0, expiry_ms)
             self.is_changed = self._has_new_expiry = True
+
+    def put_own(self, value: bytes, expiry_ms: int) -> None:
+        """Set a key that the Redis port itself keeps."""
+        self.check_size(len(value))
+        self._value, self._expiry_ms = value, expiry_ms
+        self.is_changed = self._has_new_expiry = True
 
     def delete(self) -> None:
         self._check_owner()

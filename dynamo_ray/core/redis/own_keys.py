@@ -7,8 +7,8 @@ from __future__ import annotations
 
 OWN_PREFIX = b"dynamo-ray:"
 PROTECTED = (
-    "NOPERM dynamo_ray keeps this key for first_seen or LangGraph, so Redis clients cannot change"
-    " it; use another key, or the Python interface"
+    "NOPERM dynamo_ray keeps this key for itself, as for first_seen or LangGraph, so Redis clients"
+    " cannot change it; use another key, or the Python interface"
 )
 # A LangGraph key is PREFIX/KIND/REST (langgraph/layout.py), and the user may choose the prefix.
 _DEFAULT_PREFIX, _KINDS = b"langgraph", (b"head", b"turn", b"data", b"item")
@@ -19,6 +19,8 @@ def is_own(key: bytes) -> bool:
     """Return whether the name alone shows that the key belongs to dynamo_ray."""
     if key.startswith(OWN_PREFIX):
         return True
+    if b"/" not in key:
+        return False
     match key.split(b"/"):
         case [prefix, kind, _, *_] if prefix == _DEFAULT_PREFIX:
             return kind in _KINDS
