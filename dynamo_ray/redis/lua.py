@@ -47,7 +47,7 @@ class LuaProcess:
             self._process = subprocess.Popen(
                 [sys.executable, "-SPm", "dynamo_ray.redis.lua_process", REDIS_VERSION],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join([_PACKAGES, *sys.path])},
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 start_new_session=True,
             )
         self._socket.settimeout(MAX_WAIT_S)

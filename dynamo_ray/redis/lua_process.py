@@ -6,6 +6,7 @@ when a script has used up its CPU time, and the coordinator starts another one f
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import signal
@@ -26,9 +27,6 @@ from dynamo_ray.redis.lua_values import MAX_BYTES, MAX_JSON_DEPTH, ConversionErr
 MAX_PROCESS_BYTES = 6 * MAX_MEMORY_BYTES  # Python's copies of Lua's values need room too
 MAX_COMPILED_BYTES = 2 * 1024 * 1024  # of the sources of all scripts that stay compiled
 SCRIPT_OVERHEAD = 512
-# Sending a command to the coordinator is not the script's work, so that much time is given back:
-# CALL_S per command, for every CALLS of them, up to MAX_FREE_CALLS.
-CALL_S, CALLS, MAX_FREE_CALLS = 40e-6, 100, 10_000
 OUT_OF_MEMORY = b"not enough memory"
 
 
@@ -61,16 +59,16 @@ class Interpreter:
             (folder / "sandbox.lua").read_bytes(), *imports, name="@sandbox"
         )
         self._compiled: dict[bytes, Any] = {}
-        self._compiled_bytes = self._calls = 0
+        self._compiled_bytes = 0
 
     def timed_answer(self, left_s: float, *fields: Any) -> tuple[Kind, Any, float]:
         """Return the last message for a request. The process ends if that takes over `left_s`."""
         signal.setitimer(signal.ITIMER_PROF, max(left_s, 0.001))
-        began, self._calls = thread_time(), 0
+        began = thread_time()
         kind, result = self._answer(*fields)
-        cpu_s = thread_time() - began - CALL_S * min(self._calls, MAX_FREE_CALLS)
+        cpu_s = thread_time() - began
         signal.setitimer(signal.ITIMER_PROF, 0)
-        return kind, result, max(0.0, cpu_s)
+        return kind, result, cpu_s
 
     def _answer(self, source: bytes, *inputs: list[bytes]) -> tuple[Kind, Any]:
         """Compile a script, and run it if `inputs` has its keys and arguments."""
@@ -120,10 +118,6 @@ class Interpreter:
         except ConversionError as error:
             return self._values.from_reply({b"err": f"ERR {error}".encode()})
         kind, *reply = self._channel.receive()
-        self._calls += 1
-        if self._calls % CALLS == 0 and self._calls <= MAX_FREE_CALLS:
-            left_s, _ = signal.getitimer(signal.ITIMER_PROF)
-            signal.setitimer(signal.ITIMER_PROF, left_s + CALLS * CALL_S)
         return None if kind == Kind.STOP else self._values.from_reply(reply[0])
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., tuple[bool, Any]]:
@@ -161,6 +155,7 @@ def main() -> None:
     channel = Channel(socket.socket(fileno=0))
     interpreter = Interpreter(channel, sys.argv[1].encode())
     _set_limits()
+    gc.set_threshold(100_000)  # large JSON makes many objects, and no cycles
     with suppress(ConnectionError, MemoryError):
         channel.send(Kind.READY)
         while True:

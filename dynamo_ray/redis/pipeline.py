@@ -31,6 +31,7 @@ FIRST_WINDOW, MAX_WINDOW, WINDOW_BYTES = 4, 128, 1024 * 1024
 # A client has one time-out for its whole pipeline, and may resend all of it then. So once a window
 # has timed out, the commands that wait behind it fail at once, for at most this long.
 FAIL_FAST_S = 0.25
+BYTES_PER_S = 8 * 1024 * 1024  # a large command or transaction gets more time
 INTERNAL_ERROR = "UNKNOWN internal error; see the coordinator's log, and report it"
 
 _log = logging.getLogger("dynamo_ray.redis")
@@ -131,7 +132,8 @@ class Pipeline:
             plans.append(outcome if type(outcome) is Plan else constant(outcome))
             steps += plans[-1].steps
         store, self._began = session.server.store, runtime.monotonic()
-        timeout_s, self._spent_s = store.timeout_s - self._spent_s, 0.0
+        timeout_s = store.timeout_s - self._spent_s + self.running_bytes / BYTES_PER_S
+        self._spent_s = 0.0
         if self._fails_until and self._began < self._fails_until:
             timeout_s = NO_TIME
         session.budget.add_bytes(self.running_bytes)  # it stays even if the connection closes

@@ -13,7 +13,7 @@ from dynamo_ray.core.redis.cell import Refusal
 from dynamo_ray.core.settings import MIB
 
 MAX_CPU_S = 1.0
-MAX_SCRIPT_S = 0.25  # the part of it that may go to scripts
+MAX_SCRIPT_S = 0.5  # the part of it that may go to scripts
 KEY_S = 20e-6  # what each key adds to it, if other clients get their turn between the keys
 COMMAND_S = 15e-6  # what each command of a transaction adds to it; a simple one needs less
 MAX_BYTES = 256 * MIB
