@@ -38,13 +38,13 @@ async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
                 touched.add(composite)
     if cut := [x for x in map(roots.get, touched) if x and not x.startswith(source.prefix)]:
         raise BadRequestError(
-            "the prefix selects only a part of a first_seen set or LangGraph thread, so nothing was"
-            f" restored; select all of it with the prefix {min(cut).decode(errors='replace')!r}"
+            "the prefix selects only a part of a first_seen set or of LangGraph's data, so nothing"
+            f" was restored; select all of it with the prefix {min(cut).decode(errors='replace')!r}"
         )
     is_selected = any(root.startswith(source.prefix) for root in roots.values())
     if overwrite and source.backup.exact_lost and is_selected:
         raise BackupRefusedError(
-            "the backup lacks some exact keys, so its first_seen sets and LangGraph threads may be"
+            "the backup lacks some exact keys, so its first_seen sets and LangGraph data may be"
             " incomplete, and nothing was restored; use another backup, or a prefix without them"
         )
     return roots
@@ -140,6 +140,7 @@ class ExactRestorer:
             forced = [x for x in wanted if x.key not in written and self._must_force(x, held[x])]
             if not self._dry_run:
                 await self._values.put(forced)
+                await self._skip_versions([row for row in forced if not tracks_parts(row.key)])
             written.update(row.key for row in forced)
         for row, found in held.items():
             outcome = self._outcome(row, found, row.key in written)
@@ -151,6 +152,12 @@ class ExactRestorer:
         self._done.keys += len(rows)
         self._done.written += 0 if self._dry_run else len(written)
         self._bytes += sum(len(row.value) for row in rows)
+
+    async def _skip_versions(self, roots: Sequence[ExactRow]) -> None:
+        # A set that was in use during the backup may have gaps. Its readers take them for damage,
+        # unless a jump in the root's version shows that the set was restored.
+        held = zip(roots, await self._values.get([row.key for row in roots]), strict=True)
+        await self._values.restore([row._replace(version=one.version + 1) for row, one in held])
 
     def _must_force(self, row: ExactRow, found: ExactResult) -> bool:
         if row.key in self._rewound:

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph import DynamoRaySaver
+from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
 from tests.langgraph.harness import contents, leftovers, serving, step, stored_keys
 from tests.server.loopback import run
 from tests.server.test_overwrite import Site
@@ -44,5 +44,22 @@ def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake,
             await grow(saver, "t", 8)
             continued = await contents(saver)
             assert continued[9:] == saved and not await leftovers(saver)
+
+    run(story())
+
+
+def test_an_overwritten_item_gets_its_pieces_back(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, client):
+            store, site = DynamoRayStore(client), Site(cluster, client)
+            good = {"large": os.urandom(1_100_000)}
+            await store.aput(("users",), "k", good)
+            keys = [key async for key in client.exact.keys("")]
+            assert len(keys) > 1
+            await site.back_up()
+            await store.aput(("users",), "k", {"large": os.urandom(1_100_000)})
+            await site.predicted(overwrite=True, prefix=b"langgraph/item/users/")
+            assert (await store.aget(("users",), "k")).value == good
+            assert [key async for key in client.exact.keys("")] == keys
 
     run(story())

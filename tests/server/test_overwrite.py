@@ -15,6 +15,7 @@ from dynamo_ray.admin.restore import ClusterInternals, RestoreResult, _Restorer,
 from dynamo_ray.admin.restore_report import RestoreCounts as Counts
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
@@ -366,7 +367,9 @@ def test_a_set_of_first_seen_goes_back_as_a_whole(story: Any, mistake: str, pref
         for key in "de" * ("claim" in mistake):
             await exact.first_seen([key], name="ours")
         await exact.first_seen(["d"], name="theirs")
+        before = (await exact.get("dynamo-ray:first-seen:id:ours")).version
         await site.predicted(overwrite=True, prefix=prefix)
+        assert (await exact.get("dynamo-ray:first-seen:id:ours")).version > before + VERSION_GAP
         assert await exact.first_seen([*"abcde"], name="ours") == [False] * 3 + [True] * 2
         assert await exact.first_seen([*"abcde"], name="ours") == [False] * 5
         assert await exact.first_seen([*"cd"], name="theirs") == [False, not prefix]

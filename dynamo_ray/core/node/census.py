@@ -1,7 +1,7 @@
 """Counts a node's live keys for its status: those that are neither deleted nor expired.
 
 Writes do nothing for it in Python, and a C table counts its tombstones as it changes. Everything
-else is scanned when the count is asked for. A scan ends after a few milliseconds, and the rest is
+else is scanned when the count is asked for. A scan ends after a fixed effort, and the rest is
 then estimated: keys are spread by their hashes, so the partitions scanned so far are a fair sample.
 """
 
@@ -18,9 +18,9 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.version import KIND_AT, NEVER, SIMPLE_EXPIRY, SIMPLE_HEAD
 
-# A unit of cost is about 20 ns, so a scan takes up to about 10 ms.
+# A whole budget takes about 2 ms in C, and 15 ms in Python.
 BUDGET = 500_000
-TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 6, 40, 30  # for each key
+TABLE_COST, FILTER_COST, STATE_COST, REGISTER_COST = 2, 10, 50, 40  # for each key
 ESTIMATE_MS = 5000  # how long an estimated share of dead keys is reused
 
 States = Mapping[bytes, bytes]
