@@ -27,7 +27,7 @@ from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import Reply, Status, bytes_of, text_of
 
 Call = Callable[[Words], Reply]
-MAX_WAIT_S = 10.0  # for a process that gets no CPU time, for example because it is paused
+MAX_WAIT_S = 60.0  # for a process that gets no CPU time, for example because it is paused
 STOPPED = (
     f"ERR the script, or those of its transaction, used more than {MAX_SCRIPT_S} s or"
     f" {MAX_MEMORY_BYTES >> 20} MiB; move the work to the client"
@@ -145,6 +145,7 @@ class _Run:
         """Return the script's reply. Raises Refusal or NeedsRead if it has been stopped."""
         if self._left_s <= 0:
             raise Refusal(STOPPED)
+        self._budget.check_slow()
         try:
             with _borrowed() as process, self._budget:
                 end, result, cpu_s = self._exchange(process, kind, fields)

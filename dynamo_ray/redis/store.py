@@ -45,12 +45,12 @@ class Store:
     """The shell around the scheduler of core/redis. All connections share it."""
 
     def __init__(self, ask: Ask, settings: Settings) -> None:
-        self.budgets = Budgets(runtime.thread_s)
         self._ask = ask
         self._times = settings.times
         self.timeout_s = settings.times.timeout_s
         self._scheduler = Scheduler(runtime.random_bytes(CLIENT_BYTES), settings.limits)
         self._loop = asyncio.get_running_loop()
+        self.budgets = Budgets(runtime.thread_s, self._loop.call_soon)
         self._is_scheduled = self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf

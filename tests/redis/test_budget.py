@@ -161,6 +161,22 @@ def test_transaction_over_its_time_says_whether_it_had_an_effect(tmp_path):
     run(scenario())
 
 
+def test_many_connections_cannot_add_up_their_time_in_one_turn(tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "MAX_CPU_S", 0.4)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            clients = [await cluster.redis() for _ in range(8)]
+            digest = await clients[0]("SCRIPT LOAD", "while true do end")
+            for connection in cluster.server().connections:
+                connection.data_received(request("EVALSHA", digest, 1, "k"))
+            codes = sorted([(await client.read()).code for client in clients])
+            assert codes == ["ERR"] + ["OVERLOADED"] * 7
+            assert await clients[0]("EVAL 'return 1' 0") == 1
+
+    run(scenario())
+
+
 def test_commands_that_run_again_after_conflicts_are_charged_once(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "MAX_BYTES", 15_000)
 

@@ -22,7 +22,7 @@ WALL_MS, TIMEOUT_S = 1_800_000_000_000, 4.0
 
 
 def new_budget():
-    return Budget(Budgets(lambda: 0.0))
+    return Budget(Budgets(lambda: 0.0, lambda call: None))
 
 
 class Driver:

@@ -15,7 +15,7 @@ from dynamo_ray.redis.scripts import ScriptCache
 
 
 def new_budget():
-    return Budget(Budgets(lambda: 0.0))
+    return Budget(Budgets(lambda: 0.0, lambda call: None))
 
 
 @pytest.fixture

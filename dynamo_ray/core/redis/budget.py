@@ -16,6 +16,9 @@ MAX_CPU_S = 1.0
 MAX_SCRIPT_S = 0.5  # the part of it that may go to scripts
 KEY_S = 20e-6  # what each key adds to it, if other clients get their turn between the keys
 COMMAND_S = 15e-6  # what each command of a transaction adds to it; a simple one needs less
+# Work of more than SLOW_S is slow. Once others have done MAX_CPU_S of it in one turn of the event
+# loop, no more of it is allowed in that turn, so that many connections cannot add up their limits.
+SLOW_S = 0.01
 MAX_BYTES = 256 * MIB
 ITEM_BYTES = 256  # more than an item's memory, because it also bounds the time to encode a reply
 # While all budgets together hold more than the first number, each may hold only the second.
@@ -33,11 +36,24 @@ class OverBudget(Refusal):
 
 
 class Budgets:
-    """What the budgets of one coordinator share. `clock` returns the CPU time in seconds."""
+    """What the budgets of one coordinator share.
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    `clock` returns the CPU time in seconds. `in_next_turn` schedules a call in the event loop.
+    """
+
+    def __init__(
+        self, clock: Callable[[], float], in_next_turn: Callable[[Callable[[], None]], object]
+    ) -> None:
         self.clock = clock
         self.held_bytes = 0
+        self.slow_s: dict[Budget, float] = {}
+        """The slow work of this turn."""
+        self._in_next_turn = in_next_turn
+
+    def add_slow(self, budget: Budget, cpu_s: float) -> None:
+        if not self.slow_s:
+            self._in_next_turn(self.slow_s.clear)
+        self.slow_s[budget] = self.slow_s.get(budget, 0.0) + cpu_s
 
 
 class Budget:
@@ -71,7 +87,7 @@ class Budget:
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
-            self._cpu_s += self._all.clock() - self._since
+            self._add_time(self._all.clock() - self._since)
 
     @property
     def cost(self) -> Cost:
@@ -88,6 +104,15 @@ class Budget:
         if self._excess or self._cpu_s + running_s > self._max_s:
             cause = f"the command or transaction needs more than {MAX_CPU_S:g} s of CPU time"
             raise self._exceed("ERR", cause)
+        if running_s > SLOW_S:
+            self.check_slow()
+
+    def check_slow(self) -> None:
+        """Raise OverBudget if no work that may be slow is allowed in this turn."""
+        slow_s = self._all.slow_s
+        if sum(slow_s.values()) - slow_s.get(self, 0.0) > MAX_CPU_S:
+            cause = "the command or transaction met too many slow ones of other clients"
+            raise self._exceed("OVERLOADED", cause)
 
     def hold(self, reply: Any) -> None:
         """Count the memory of a reply until `release`. Raises OverBudget."""
@@ -107,7 +132,7 @@ class Budget:
     def add_script(self, cpu_s: float) -> None:
         """Count the time of a script, which the clock misses because it runs in another process."""
         self.script_s += cpu_s
-        self._cpu_s += cpu_s
+        self._add_time(cpu_s)
 
     def refund(self, cost: Cost) -> None:
         held_bytes, cpu_s, script_s = cost
@@ -125,6 +150,11 @@ class Budget:
 
     def release(self) -> None:
         self.add_bytes(-self.held_bytes)
+
+    def _add_time(self, cpu_s: float) -> None:
+        self._cpu_s += cpu_s
+        if cpu_s > SLOW_S:
+            self._all.add_slow(self, cpu_s)
 
     def _exceed(self, code: str, cause: str) -> OverBudget:
         self._excess = self._excess or (code, cause)
