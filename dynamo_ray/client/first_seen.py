@@ -1,20 +1,22 @@
 """The client's side of `exact.first_seen` and `exact.forget_seen` (core/first_seen/).
 
-A set has one exact key that holds its id, and a log whose keys contain that id. Forgetting the set
-deletes the id first, so a log that is only partly deleted is never used.
+A call hashes its keys, and claims them at a coordinator in the name of its claimant.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sized
+from decimal import Decimal
 from hashlib import blake2b
+from itertools import islice
 from operator import index
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray import runtime
 from dynamo_ray.client.channels import Channel
-from dynamo_ray.client.ray_task import current_run
+from dynamo_ray.client.first_seen_storage import StoredSet
+from dynamo_ray.client.ray_task import current_run, warn
 from dynamo_ray.client.reply_errors import error_of_key
 from dynamo_ray.client.requesting import ask_channel
 from dynamo_ray.client.results import ExactFound
@@ -22,13 +24,14 @@ from dynamo_ray.client.rows import Key, key_bytes
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.first_seen.claimants import CALL_BYTES, PROCESS_BYTES, claimant, named_claimant
+from dynamo_ray.core.first_seen.keys import ID_PREFIX
+from dynamo_ray.core.first_seen.log import DAMAGED
 from dynamo_ray.core.first_seen.segments import digests_that_fit
 from dynamo_ray.core.messages.claims import DIGEST_BYTES, MAX_DIGESTS, Claimed, ClientClaim
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
 from dynamo_ray.errors import (
     BadRequestError,
-    ConditionFailedError,
     OperationTimeoutError,
     OverloadedError,
     UnavailableError,
@@ -38,17 +41,19 @@ from dynamo_ray.errors import (
 if TYPE_CHECKING:
     from dynamo_ray.client.exact import AsyncExactKeys
 
-# Ids sort before logs, so that deleting by prefix removes them first.
-ID_PREFIX, LOG_PREFIX = b"dynamo-ray:first-seen:id:", b"dynamo-ray:first-seen:log:"
 TIME_OUTS = 5  # how many default time-outs a request may take, with its retries
 PAUSE_S = 0.05
-DELETE_KEYS = 1000
+MAX_KEYS = 100_000_000  # of a call; a set holds no more
+MAX_UNCOUNTED_KEYS = 5_000_000  # from an iterator, which may be endless
 MAX_UNFINISHED = 10_000
 REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
 NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
 TOO_OLD = "first_seen needs coordinators of a later release; run `dynamo-ray upgrade`"
-
-_PROCESS = runtime.random_bytes(PROCESS_BYTES)
+TOO_MANY = "one call of first_seen takes at most {:,} keys{}; pass them in batches"
+FORGOTTEN_CALLS = (
+    f"first_seen has over {MAX_UNFINISHED:,} failed calls that were not repeated, so a repetition"
+    " of the oldest ones will find its own keys seen; pass call_id"
+)
 
 
 class Call(NamedTuple):
@@ -61,13 +66,14 @@ class Call(NamedTuple):
 
 
 def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> Call:
-    digests, name = _digests_of(keys), checked_text("name", name)
+    digests, name = digests_of(keys), checked_text("name", name)
     if call_id is not None:
         call_id = checked_text("call_id", call_id)
         return Call(name, digests, named_claimant(call_id), call_id)
     run, call = current_run(), runtime.random_bytes(CALL_BYTES)
-    task, attempt = run or (runtime.random_bytes(CALL_BYTES), 0)
-    return Call(name, digests, claimant(task, attempt, _PROCESS, call), run)
+    task, attempt, worker = run or (runtime.random_bytes(CALL_BYTES), 0, b"")
+    process = blake2b(worker, digest_size=PROCESS_BYTES).digest()
+    return Call(name, digests, claimant(task, attempt, process, call), run)
 
 
 def checked_text(argument: str, given: Any) -> bytes:
@@ -76,13 +82,21 @@ def checked_text(argument: str, given: Any) -> bytes:
     return key_bytes(given)
 
 
-def _digests_of(keys: Any) -> list[bytes]:
+def digests_of(keys: Any) -> list[bytes]:
     if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
         raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
     if isinstance(keys, Mapping) or hasattr(keys, "columns"):  # iterating gives the column names
         raise WrongTypeError(
             f"keys must be a sequence, not {type(keys).__name__}; pass one column of the batch"
         )
+    if not isinstance(keys, Sized):
+        digests = list(map(_digest, islice(keys, MAX_UNCOUNTED_KEYS + 1)))
+        if len(digests) > MAX_UNCOUNTED_KEYS:
+            raise BadRequestError(TOO_MANY.format(MAX_UNCOUNTED_KEYS, " from an iterator"))
+        return digests
+    # `len` fails for a range of more than 2**63 numbers.
+    if len(keys[: MAX_KEYS + 1] if isinstance(keys, range) else keys) > MAX_KEYS:
+        raise BadRequestError(TOO_MANY.format(MAX_KEYS, ""))
     # Arrays of Arrow, NumPy and pandas convert their elements much faster than a loop would.
     convert = getattr(keys, "to_pylist", None) or getattr(keys, "tolist", None)
     return list(map(_digest, convert() if convert else keys))
@@ -96,24 +110,47 @@ def _digest(key: Any) -> bytes:
             f"a key of first_seen must be str, bytes or int, not {type(key).__name__}; convert it,"
             " and filter out nulls first"
         )
-    return blake2b(b"%d" % index(key), digest_size=DIGEST_BYTES, person=b"int").digest()
+    try:
+        text = b"%d" % index(key)
+    except ValueError:  # Python limits the digits of an int, but not those of a Decimal
+        text = str(Decimal(index(key))).encode()
+    return blake2b(text, digest_size=DIGEST_BYTES, person=b"int").digest()
 
 
-class Unfinished(dict[tuple[bytes, object, bytes], bytes]):
+class Unfinished:
     """The claimants of recently failed calls, so that a repetition gets the keys they claimed."""
 
+    def __init__(self) -> None:
+        self._claimants: dict[object, list[bytes]] = {}  # several equal calls may have failed
+        self._count = 0
+
     def resume(self, call: Call) -> Call:
-        earlier = self.pop(_signature(call), None) if self else None
-        return call if earlier is None else call._replace(claimant=earlier)
+        signature = _signature(call) if self._count else None
+        if signature not in self._claimants:
+            return call
+        return call._replace(claimant=self._take(signature))
 
     def remember(self, call: Call) -> None:
-        self[_signature(call)] = call.claimant
-        if len(self) > MAX_UNFINISHED:
-            del self[next(iter(self))]
+        if isinstance(call.run, bytes):  # a call_id gives the same claimant anyway
+            return
+        self._claimants.setdefault(_signature(call), []).append(call.claimant)
+        self._count += 1
+        if self._count > MAX_UNFINISHED:
+            self._take(next(iter(self._claimants)))
+            warn(FORGOTTEN_CALLS)
+
+    def _take(self, signature: object) -> bytes:
+        earlier = self._claimants[signature].pop(0)
+        if not self._claimants[signature]:
+            del self._claimants[signature]
+        self._count -= 1
+        return earlier
 
 
-def _signature(call: Call) -> tuple[bytes, object, bytes]:
-    return call.name, call.run, blake2b(b"".join(call.digests), digest_size=16).digest()
+def _signature(call: Call) -> object:
+    # With the process id, forked children do not all resume their parent's call.
+    keys = blake2b(b"".join(call.digests), digest_size=16).digest()
+    return call.name, call.run, runtime.process_id(), keys
 
 
 class SeenSet:
@@ -122,19 +159,18 @@ class SeenSet:
     def __init__(
         self, exact: AsyncExactKeys, session: Session, name: bytes, budget: TimeBudget
     ) -> None:
-        self._exact, self._session, self._budget = exact, session, budget
-        self._id_key = ID_PREFIX + name
-        if (excess := len(self._id_key) - session.settings.limits.key_bytes) > 0:
+        if (excess := len(ID_PREFIX + name) - session.settings.limits.key_bytes) > 0:
             raise BadRequestError(f"the set's name is {excess} bytes too long; use a shorter one")
+        self._session, self._budget = session, budget
+        self._stored = StoredSet(exact, name, self._budget)
         self._may_have_claimed = False
-        self._logs = b"%b%b:" % (LOG_PREFIX, blake2b(name, digest_size=16).hexdigest().encode())
 
     async def first_seen(self, call: Call, usual_s: float) -> list[bool]:
         distinct = list(dict.fromkeys(call.digests))
         try:
             flags = await self._claim_in_current_set(call.claimant, distinct, usual_s)
         except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
-            if not self._may_have_claimed:
+            if not self._may_have_claimed or _is_damage(error):
                 raise
             if error.retryable:
                 cause = str(error).partition("; ")[0]  # its advice would deny the claim
@@ -147,49 +183,29 @@ class SeenSet:
         return [bool(unanswered.pop(digest, False)) for digest in call.digests]
 
     async def forget(self) -> None:
-        await self._exact.delete(self._id_key)
-        await self._delete_old_logs()
+        await self._stored.forget()
 
     async def _claim_in_current_set(
         self, claimant: bytes, digests: list[bytes], usual_s: float
     ) -> bytes:
+        stored, was_forgotten = self._stored, False
         while True:
-            before = await self._read_id()
-            if before.value is None:
-                before = await self._create_id()
-            flags = await self._claim_all(before, claimant, digests, usual_s)
-            if (await self._read_id()).version == before.version:
-                return flags
-            await self._delete_old_logs()  # the set was forgotten meanwhile
-
-    async def _read_id(self) -> ExactFound:
-        with self._budget.step() as left_s:
-            return await self._exact.get(self._id_key, timeout_s=left_s)
-
-    async def _create_id(self) -> ExactFound:
-        found = ExactFound(None, 0)
-        while found.value is None:
-            id_ = runtime.random_bytes(8).hex().encode()
+            id_ = await stored.open()
             try:
-                with self._budget.step() as left_s:
-                    put = await self._exact.put(self._id_key, id_, if_absent=True, timeout_s=left_s)
-                found = ExactFound(id_, put.version)
-            except ConditionFailedError:
-                found = await self._read_id()
-        return found
-
-    async def _delete_old_logs(self) -> None:
-        after = None
-        while keys := [
-            key async for key in self._exact.keys(self._logs, after=after, limit=DELETE_KEYS)
-        ]:
-            # An id is written before its log, so the listed keys of any other id are garbage.
-            current = self._log_of(await self._exact.get(self._id_key))
-            await self._exact.delete_many([key for key in keys if not key.startswith(current)])
-            after = keys[-1]
-
-    def _log_of(self, id_: ExactFound) -> bytes:
-        return b"%b%b:" % (self._logs, id_.value or b"")
+                flags = await self._claim_all(id_, claimant, digests, usual_s)
+            except BadRequestError as error:
+                if not _is_damage(error):
+                    raise
+                if await stored.is_current(id_):  # or else the log is being deleted
+                    if await stored.accept_rollback(id_):
+                        continue
+                    raise
+            else:
+                if await stored.is_current(id_):
+                    if was_forgotten:  # this call may have appended to the old log since
+                        await stored.delete_old_logs()
+                    return flags
+            was_forgotten = True
 
     async def _claim_all(
         self, id_: ExactFound, claimant: bytes, digests: list[bytes], usual_s: float
@@ -198,7 +214,7 @@ class SeenSet:
         flags = []
         for at in range(0, len(digests), step):
             some = b"".join(digests[at : at + step])
-            request = ClientClaim(self._log_of(id_), id_.version, claimant, some)
+            request = ClientClaim(self._stored.log_of(id_), id_.version, claimant, some)
             with self._budget.step() as left_s:
                 flags.append(await self._claim(request, left_s, usual_s))
         return b"".join(flags)
@@ -249,3 +265,7 @@ class SeenSet:
 
         candidates = [named for named in channels.named().items() if named[1] not in excluded]
         return min(candidates, key=rank)[1] if candidates else None
+
+
+def _is_damage(error: Exception) -> bool:
+    return DAMAGED.text in str(error)

@@ -1,40 +1,97 @@
-"""Identifies the Ray task that the calling thread is running, without importing Ray."""
+"""Identifies the Ray task that the calling thread is running, without importing Ray.
+
+Ray marks only one kind of repetition: a task that it runs again keeps its id. Wherever Ray can
+repeat work without that mark, the caller is warned.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Any, NamedTuple
 
+from dynamo_ray import runtime
+
+CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
 NO_TASK = (
-    "first_seen cannot recognise a rerun in this thread, because Ray does not know it as part of a"
-    " task; call it from the task's own thread (in Ray Data, from a function), or pass call_id"
+    "Ray does not know this thread as part of a task; call it from the task's own thread, use"
+    " dynamo_ray.drop_seen for a Dataset, or pass call_id"
 )
-DATA_RETRIES = (
-    "first_seen cannot recognise the retries of DataContext.retried_map_errors, because they are no"
-    " new run of the task; pass call_id, or let Ray retry the task with retry_exceptions"
+IN_RAY_DATA = (
+    "Ray Data repeats work in new tasks (a second pass over a lazy Dataset, its own reconstruction)"
+    " and within a task (retried_map_errors); use dynamo_ray.drop_seen, or pass call_id"
 )
+CHILD_PROCESS = "this process was started by a Ray task and may outlive it; pass call_id"
+SUBTASK = "a task submitted this task, and would submit a new one if it ran again; pass call_id"
+ASYNC_ACTOR = "Ray does not count the attempts of an async actor's methods; pass call_id"
+FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among a process's flags in Linux
 
 
 class Run(NamedTuple):
+    """One run of a task. Processes that it forks belong to the same run."""
+
     task: bytes
     attempt: int
+    worker: bytes = b""  # tells apart the runs of an async actor's method after a restart
 
 
 def current_run() -> Run | None:
-    """Return the current Ray task and its attempt number, or None outside a task."""
+    """Return the current run of a Ray task, or None outside a task. Warns if that is not enough."""
     ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized():
-        return None
-    context = ray.get_runtime_context()
-    if context.worker.mode != ray.WORKER_MODE:
-        return None
-    if not context.get_task_name():  # Ray makes up a task id for such a thread
-        warnings.warn(NO_TASK, RuntimeWarning, stacklevel=4)
-        return None
-    data = sys.modules.get("ray.data")
-    if data is not None and getattr(data.DataContext.get_current(), "retried_map_errors", None):
-        warnings.warn(DATA_RETRIES, RuntimeWarning, stacklevel=4)
-    # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
-    task = f"{context.get_session_name()}/{context.get_task_id()}"
-    return Run(task.encode(), context.worker.core_worker.get_current_task_attempt_number())
+    context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
+    run = None
+    if ray is None or context is None or context.worker.mode != ray.WORKER_MODE:
+        doubt = CHILD_PROCESS if _descends_from_a_task() else None
+    elif not context.get_task_name():  # Ray makes up a task id for such a thread
+        doubt = NO_TASK
+    else:
+        # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
+        task = f"{context.get_session_name()}/{context.get_task_id()}"
+        attempt = context.worker.core_worker.get_current_task_attempt_number()
+        run, doubt = Run(task.encode(), attempt, context.get_worker_id().encode()), _doubt(context)
+    if doubt:
+        warn(CANNOT_KNOW + doubt, stacklevel=5)
+    return run
+
+
+def warn(text: str, stacklevel: int = 2) -> None:
+    """Issue a RuntimeWarning. A worker of Ray also tells its driver, which may not see its log."""
+    warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
+    ray = sys.modules.get("ray")
+    if ray is not None and ray.is_initialized() and not _is_forked():
+        worker = ray.get_runtime_context().worker
+        if worker.mode == ray.WORKER_MODE:
+            _tell_driver_once(worker, text)
+
+
+@lru_cache(maxsize=100)
+def _tell_driver_once(worker: Any, text: str) -> None:
+    worker.core_worker.push_error(worker.current_job_id, "dynamo_ray", text, runtime.wall_s())
+
+
+def _doubt(context: Any) -> str | None:
+    """Return why the id of the current task may change although its work is a repetition."""
+    if context.get_task_function_name().startswith("ray.data."):
+        return IN_RAY_DATA
+    if _is_forked():
+        return CHILD_PROCESS
+    if context.worker.core_worker.get_task_depth() > 1:
+        return SUBTASK
+    return ASYNC_ACTOR if context.worker.core_worker.current_actor_is_asyncio() else None
+
+
+def _descends_from_a_task() -> bool:
+    # The driver of a submitted job is started by an actor too, but Ray never repeats it.
+    return "RAY_RAYLET_PID" in os.environ and "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ
+
+
+def _is_forked() -> bool:
+    # A fork hook would miss a fork before this module is imported.
+    try:
+        with open("/proc/self/stat", "rb") as stat:
+            return bool(int(stat.read().rpartition(b")")[2].split()[6]) & FORKED_WITHOUT_EXEC)
+    except OSError:
+        multiprocessing = sys.modules.get("multiprocessing")
+        return multiprocessing is not None and multiprocessing.parent_process() is not None

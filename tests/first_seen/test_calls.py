@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
-import sys
 from collections import Counter
 from contextlib import suppress
-from types import SimpleNamespace
+from hashlib import blake2b
 
 import numpy as np
 import pyarrow as pa
@@ -21,6 +21,7 @@ from dynamo_ray import (
     WrongTypeError,
 )
 from dynamo_ray.client import first_seen
+from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.claims import ClientClaim
 from dynamo_ray.core.messages.exact import End, ExactDone
@@ -234,21 +235,22 @@ def test_call_that_overlaps_forgetting_records_its_keys_in_the_new_set(tmp_path,
         monkeypatch.setattr(first_seen, "ask_channel", forget_first)
         assert await exact.first_seen(["a", "b"]) == [True, True]
         assert await exact.first_seen(["a", "b"]) == [False, False]
-        assert len(await stored_keys(exact)) == 2, "the id and one segment"
+        assert len(await stored_keys(exact)) == 4, "the id, two segments and the seal"
 
     on_cluster(tmp_path, scenario)
 
 
 def test_forgetting_spares_a_set_that_has_begun_again_meanwhile(tmp_path):
     async def scenario(cluster, exact):
-        async def delete_and_begin_again(key):
-            await exact.delete(key)
-            await exact.first_seen(["b"])
+        async def delete_and_begin_again(key, **options):
+            await exact.delete(key, **options)
+            if key.startswith(first_seen.ID_PREFIX):
+                await exact.first_seen(["b"])
 
         await exact.first_seen(["a"])
         slow = (client := await cluster.connect()).exact
         slow.delete = delete_and_begin_again
-        await first_seen.SeenSet(slow, client.session, b"default", None).forget()
+        await first_seen.SeenSet(slow, client.session, b"default", TimeBudget(None)).forget()
         await cluster.kill_coordinator(serving(cluster)[0])
         assert await exact.first_seen(["a", "b"]) == [True, False]
 
@@ -284,32 +286,45 @@ def test_malformed_claim_is_rejected(fields):
         encoding.from_fields(ClientClaim.KIND, fields)
 
 
-def claimant_in_a_task(monkeypatch, session, retried_map_errors=False):
-    core = SimpleNamespace(get_current_task_attempt_number=lambda: 0)
-    context = SimpleNamespace(
-        worker=SimpleNamespace(mode=1, core_worker=core),
-        get_task_name=lambda: "work",
-        get_task_id=lambda: "c8ef45cc",
-        get_session_name=lambda: session,
-    )
-    ray = SimpleNamespace(
-        is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
-    )
-    options = SimpleNamespace(retried_map_errors=retried_map_errors)
-    data = SimpleNamespace(DataContext=SimpleNamespace(get_current=lambda: options))
-    monkeypatch.setitem(sys.modules, "ray", ray)
-    monkeypatch.setitem(sys.modules, "ray.data", data)
-    return first_seen.prepare_call([], "default", None).claimant
+def test_int_of_any_length_is_hashed_as_its_decimal_text():
+    (digest,) = first_seen.digests_of([-(10**5000)])
+    assert digest == blake2b(b"-1" + b"0" * 5000, digest_size=16, person=b"int").digest()
 
 
-def test_same_task_id_in_another_ray_cluster_is_another_task(monkeypatch):
-    one, again, two = (claimant_in_a_task(monkeypatch, name)[:8] for name in ("1", "1", "2"))
-    assert one == again != two
+@pytest.mark.parametrize(
+    "keys", [range(10**9), range(10**30), np.broadcast_to(1, 10**9), itertools.count()]
+)
+def test_too_many_keys_are_refused_without_reading_them_all(keys, monkeypatch):
+    monkeypatch.setattr(first_seen, "MAX_UNCOUNTED_KEYS", 1000)
+    with pytest.raises(BadRequestError, match="pass them in batches"):
+        first_seen.digests_of(keys)
+    assert len(first_seen.digests_of(iter(range(1000)))) == 1000
 
 
-def test_retries_of_ray_data_within_a_task_are_warned_about(monkeypatch):
-    with pytest.warns(RuntimeWarning, match="retried_map_errors"):
-        claimant_in_a_task(monkeypatch, "1", ["ValueError"])
+def failed_calls(count):
+    unfinished = first_seen.Unfinished()
+    calls = [first_seen.prepare_call(["a"], "default", None) for _ in range(count)]
+    for call in calls:
+        unfinished.remember(call)
+    return unfinished, calls, first_seen.prepare_call(["a"], "default", None)
+
+
+def test_equal_calls_that_failed_together_are_each_resumed_once():
+    unfinished, calls, again = failed_calls(2)
+    assert [unfinished.resume(again) for _ in range(3)] == [*calls, again]
+
+
+def test_forked_process_does_not_resume_the_call_of_its_parent(monkeypatch):
+    unfinished, _, again = failed_calls(1)
+    monkeypatch.setattr(first_seen.runtime, "process_id", lambda: -1)
+    assert unfinished.resume(again) == again
+
+
+def test_failed_call_is_not_forgotten_silently(monkeypatch):
+    monkeypatch.setattr(first_seen, "MAX_UNFINISHED", 2)
+    with pytest.warns(RuntimeWarning, match="were not repeated"):
+        unfinished, calls, again = failed_calls(3)
+    assert [unfinished.resume(again) for _ in range(3)] == [*calls[1:], again]
 
 
 def test_stored_digests_are_unchanged():

@@ -214,16 +214,19 @@ def test_queue_of_claims_is_bounded():
 
 def test_cache_drops_idle_sets_and_the_oldest_when_memory_is_short(monkeypatch):
     logs = cache.LogCache(2**20)
-    idle, busy, used = (logs.use(name, 0) for name in ("idle", "busy", "used"))
+    idle, busy, used = (logs.use((name, 1), 0) for name in (b"idle", b"busy", b"used"))
     busy.on_claim("a", claim(b"a", [1]), 10**9)
-    logs.use("used", cache.IDLE_S - 1)
+    logs.use((b"used", 1), cache.IDLE_S - 1)
     logs.evict(cache.IDLE_S)
-    assert logs.use("used", cache.IDLE_S) is used and logs.use("busy", cache.IDLE_S) is busy
-    latest = logs.use("idle", cache.IDLE_S)
+    assert (
+        logs.use((b"used", 1), cache.IDLE_S) is used
+        and logs.use((b"busy", 1), cache.IDLE_S) is busy
+    )
+    latest = logs.use((b"idle", 1), cache.IDLE_S)
     assert latest is not idle
     monkeypatch.setattr(cache, "MAX_INDEX_BYTES", 1)
     logs.evict(cache.IDLE_S)
-    assert logs.size == 2 * cache.LOG_BYTES and logs.use("idle", cache.IDLE_S) is latest
+    assert logs.size == 2 * cache.LOG_BYTES and logs.use((b"idle", 1), cache.IDLE_S) is latest
 
 
 def test_stored_format_is_unchanged():

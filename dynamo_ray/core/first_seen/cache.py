@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable
 
-from dynamo_ray.core.first_seen.log import MAX_INDEX_BYTES, SeenLog
+from dynamo_ray.core.first_seen.log import MAX_INDEX_BYTES
+from dynamo_ray.core.first_seen.sealed_log import SealedLog
 
 IDLE_S = 600.0
 LOG_BYTES = 4000  # of a set, besides its index
@@ -14,15 +14,17 @@ LOG_BYTES = 4000  # of a set, besides its index
 class LogCache:
     def __init__(self, value_bytes: int) -> None:
         self._value_bytes = value_bytes
-        self._logs: OrderedDict[Hashable, tuple[SeenLog, float]] = OrderedDict()
+        self._logs: OrderedDict[tuple[bytes, int], tuple[SealedLog, float]] = OrderedDict()
 
     @property
     def size(self) -> int:
         """The bytes of all cached sets."""
-        return sum(LOG_BYTES + log.index.size for log, _ in self._logs.values())
+        return sum(LOG_BYTES + log.size for log, _ in self._logs.values())
 
-    def use(self, identity: Hashable, now: float) -> SeenLog:
-        log = self._logs.pop(identity)[0] if identity in self._logs else SeenLog(self._value_bytes)
+    def use(self, identity: tuple[bytes, int], now: float) -> SealedLog:
+        """Return the set that `identity` names: its log's prefix, and the version of its id."""
+        cached = self._logs.pop(identity, None)
+        log = cached[0] if cached else SealedLog(*identity, self._value_bytes)
         self._logs[identity] = log, now
         return log
 
@@ -34,5 +36,5 @@ class LogCache:
             if now < used + IDLE_S and (excess <= 0 or left == -1):
                 break
             if log.is_idle:
-                excess -= LOG_BYTES + log.index.size
+                excess -= LOG_BYTES + log.size
                 del self._logs[identity]

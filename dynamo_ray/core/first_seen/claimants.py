@@ -2,8 +2,8 @@
 
     task (8 bytes) · u32 attempt · process (4 bytes) · call (8 bytes)
 
-The attempt number and the process together identify one run of a task. A call outside a task has a
-task id of its own.
+The attempt number and the process, which is Ray's worker, together identify one run of a task. A
+call outside a task has a task id of its own.
 """
 
 from __future__ import annotations

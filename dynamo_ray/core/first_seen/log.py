@@ -12,7 +12,7 @@ rule first-claim in docs/architecture.md.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.first_seen import segments
@@ -39,8 +39,8 @@ TOO_LARGE = Refused(
 )
 DAMAGED = Refused(
     Code.BAD_REQUEST,
-    "the log of this first_seen set was overwritten, or written by a later release; upgrade the"
-    " coordinators, or call forget_seen",
+    "this set of first_seen is damaged, because one of its exact keys is missing or was changed;"
+    " restore a backup, or call forget_seen to start it again",
 )
 
 
@@ -60,73 +60,89 @@ class Append:
     segment: bytes
 
 
-Effect = Read | Append | Reply
-
-
-class _Waiter(NamedTuple):
+class Waiter(NamedTuple):
     to: Any
     claim: Claim
     deadline: float
 
 
 class _Round(NamedTuple):
-    waiters: list[_Waiter]
+    waiters: list[Waiter]
     flags: list[bytes]
     granted: list[Claim]
 
 
 class SeenLog:
-    """A coordinator's copy of one set. It has at most one Read or Append in flight."""
+    """A coordinator's copy of one log. It has at most one Read or Append in flight.
 
-    def __init__(self, value_bytes: int) -> None:
+    `on_segment` is told each segment that joins the index, after the log's new length.
+    """
+
+    def __init__(
+        self, value_bytes: int, on_segment: Callable[[int, bytes], None] = lambda *_: None
+    ) -> None:
         self.index = ClaimIndex()
+        self._on_segment = on_segment
         self._step_bytes = min(STEP_BYTES, value_bytes)
-        self._length = 0  # of the part of the log that is in the index
-        self._is_behind = self._is_loading = True
+        self.length = 0  # of the part of the log that is in the index
+        self.is_behind = self._is_loading = True
         self._is_reading = False
         self._page = 1
-        self._waiting: deque[_Waiter] = deque()
+        self._waiting: deque[Waiter] = deque()
         self._round: _Round | None = None
 
     @property
     def is_idle(self) -> bool:
-        return not self._waiting and not self._is_reading and self._round is None
+        return not self._waiting and not self.has_request
+
+    @property
+    def has_request(self) -> bool:
+        return self._is_reading or self._round is not None
+
+    def catch_up(self) -> None:
+        """Read to the log's end before answering another claim."""
+        self.is_behind = True
 
     def on_claim(self, to: Any, claim: Claim, deadline: float) -> list[Reply]:
         if len(self._waiting) >= MAX_WAITING:
             return [Reply(to, BUSY)]
-        self._waiting.append(_Waiter(to, claim, deadline))
+        self._waiting.append(Waiter(to, claim, deadline))
         return []
 
-    def advance(self, now: float) -> list[Effect]:
-        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
-        late = LOADING if self._is_loading and self._length else TIMED_OUT
-        effects: list[Effect] = [Reply(x.to, late) for x in self._waiting if x.deadline <= now]
-        if effects:
+    def expire(self, now: float) -> list[Reply]:
+        """Answer the waiting claims whose time is up."""
+        late = LOADING if self._is_loading and self.length else TIMED_OUT
+        replies = [Reply(one.to, late) for one in self._waiting if one.deadline <= now]
+        if replies:
             self._waiting = deque(one for one in self._waiting if one.deadline > now)
-        if not self._waiting or self._is_reading or self._round is not None:
+        return replies
+
+    def advance(self, now: float) -> list[Read | Append | Reply]:
+        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
+        effects: list[Read | Append | Reply] = [*self.expire(now)]
+        if not self._waiting or self.has_request:
             return effects
-        if self._is_behind:
+        if self.is_behind:
             self._is_reading = True
-            return [*effects, Read(self._length, self._page)]
+            return [*effects, Read(self.length, self._page)]
         round_ = self._next_round()
         if not round_.granted:
             return [*effects, *_answers(round_)]
         if self.index.size >= MAX_INDEX_BYTES:
             return [*effects, *(Reply(one.to, TOO_LARGE) for one in round_.waiters)]
         self._round = round_
-        return [*effects, Append(self._length, segments.encode(round_.granted))]
+        return [*effects, Append(self.length, segments.encode(round_.granted))]
 
     def on_read(self, page: Sequence[bytes | None]) -> list[Reply]:
         """Add the segments of a Read to the index. None stands for a segment that is absent."""
         self._is_reading, size = False, 0
         for count, segment in enumerate(page, 1):
             if segment is None:
-                self._is_behind = self._is_loading = False
+                self.is_behind = self._is_loading = False
                 self._page = 2
                 break
             try:
-                self._add(segments.decode(segment))
+                self._add(segment)
             except MalformedSegmentError:
                 return self.on_failed(DAMAGED)
             size += len(segment)
@@ -140,9 +156,9 @@ class SeenLog:
         assert self._round is not None
         round_, self._round = self._round, None
         if is_stored:
-            self._add(round_.granted)
+            self._add(segments.encode(round_.granted))
             return _answers(round_)
-        self._is_behind = True
+        self.is_behind = True
         self._waiting.extendleft(reversed(round_.waiters))
         return []
 
@@ -154,10 +170,11 @@ class SeenLog:
         self._round, self._is_reading, self._page = None, False, 1
         return [Reply(one.to, refusal) for one in waiters]
 
-    def _add(self, claims: Sequence[Claim]) -> None:
-        for claim in claims:
+    def _add(self, segment: bytes) -> None:
+        for claim in segments.decode(segment):
             self.index.add(claim)
-        self._length += 1
+        self.length += 1
+        self._on_segment(self.length, segment)
 
     def _next_round(self) -> _Round:
         round_, size = _Round([], [], []), len(segments.FORMAT)

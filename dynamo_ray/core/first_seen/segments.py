@@ -14,6 +14,8 @@ from dynamo_ray.core.messages.claims import CLAIMANT_BYTES, DIGEST_BYTES
 
 FORMAT = b"\x01"
 CLAIM_HEAD = struct.Struct(f">{CLAIMANT_BYTES}sI")
+FIRST_SEGMENT = FORMAT + bytes(CLAIM_HEAD.size)
+"""A claim of no keys, with which a log begins unless an earlier release has created it."""
 
 
 class Claim(NamedTuple):

@@ -1,0 +1,37 @@
+"""The exact keys in which a set is stored. All of them begin with PREFIX.
+
+    id:NAME                 the set's id, which names its log
+    log:HASH:ID:NUMBER      a segment (segments.py)
+    log:HASH:ID:seal        the log's length and checksum (seals.py)
+    log:HASH:ID:void        a mark that the set was forgotten, while its log is being deleted
+
+The keys of a log sort in this order.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+PREFIX = b"dynamo-ray:first-seen:"
+ID_PREFIX, LOG_PREFIX = PREFIX + b"id:", PREFIX + b"log:"
+SEAL, VOID = b"seal", b"void"
+ID_BYTES = 8
+SEALED = b"s"  # ends the id of a log whose seal was stored first; earlier releases made none
+
+
+def new_id(random: bytes) -> bytes:
+    return random.hex().encode() + SEALED
+
+
+def is_id(value: bytes) -> bool:
+    digits = value.removesuffix(SEALED)
+    return len(digits) == 2 * ID_BYTES and not digits.strip(b"0123456789abcdef")
+
+
+def logs_of(name: bytes) -> bytes:
+    """Return the prefix of all logs that the set `name` has had."""
+    return b"%b%b:" % (LOG_PREFIX, blake2b(name, digest_size=16).hexdigest().encode())
+
+
+def needs_seal(log: bytes) -> bool:
+    return log.endswith(SEALED + b":")

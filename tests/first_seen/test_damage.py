@@ -1,0 +1,217 @@
+"""A set of `first_seen` whose exact keys are missing, replaced or garbled, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+from dynamo_ray import BadRequestError
+from dynamo_ray.client import first_seen_storage
+from dynamo_ray.core.first_seen import keys, segments
+from dynamo_ray.core.first_seen.cache import LogCache
+from dynamo_ray.core.first_seen.seals import decode_seal
+from dynamo_ray.core.first_seen.segments import Claim, segment_key
+from tests.first_seen.test_calls import first_seen, on_cluster, stored_keys
+
+KEYS = ["a", "b", "c"]
+CHANGES = {
+    "deleted": lambda value, twin: None,
+    "emptied": lambda value, twin: b"",
+    "cut short": lambda value, twin: value[:-1],
+    "last bit flipped": lambda value, twin: value[:-1] + bytes([value[-1] ^ 1]),
+    "second bit flipped": lambda value, twin: value[:1] + bytes([value[1] ^ 1]) + value[2:],
+    "taken from another set": lambda value, twin: twin,
+}
+
+
+def drop_caches(cluster):
+    for server in cluster.coordinators.values():
+        server.claims.cache = LogCache(2**20)
+
+
+async def filled(exact, name="default"):
+    """Claim KEYS one by one, and return the new keys of the store with their values."""
+    before = await stored_keys(exact)
+    for key in KEYS:
+        await exact.first_seen([key], name=name)
+    return {key: one.value async for key, one in exact.scan(keys.PREFIX) if key not in before}
+
+
+async def log_of_an_earlier_release(exact, numbers):
+    log = keys.logs_of(b"default") + b"0123456789abcdef:"
+    await exact.put(keys.ID_PREFIX + b"default", b"0123456789abcdef")
+    for number in numbers:
+        claim = Claim(bytes(24), *first_seen.digests_of([number]))
+        await exact.put(segment_key(log, number), segments.encode([claim]))
+    return log
+
+
+async def assert_reported(exact):
+    for _ in range(2):
+        with pytest.raises(BadRequestError, match=r"is damaged.*to start it again$"):
+            await exact.first_seen(KEYS)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_change_to_any_key_is_reported_until_it_is_undone(tmp_path, change):
+    async def scenario(cluster, exact):
+        stored, twins = await filled(exact), await filled(exact, "twin")
+        assert len(stored) == 6
+        for (key, value), twin in zip(stored.items(), twins.values(), strict=True):
+            if (changed := CHANGES[change](value, twin)) == value:
+                continue
+            await (exact.delete(key) if changed is None else exact.put(key, changed))
+            drop_caches(cluster)
+            await assert_reported(exact)
+            await exact.put(key, value)
+            assert await exact.first_seen(KEYS) == [False] * 3
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_loss_of_several_keys_is_reported_and_forgetting_clears_it(tmp_path):
+    async def scenario(cluster, exact):
+        ends = [part for at in range(3, 6) for part in (range(at), range(6 - at, 6))]
+        for places in [*itertools.combinations(range(6), 2), *ends]:
+            stored = list(await filled(exact))
+            await exact.delete_many([stored[at] for at in places])
+            drop_caches(cluster)
+            await assert_reported(exact)
+            await exact.forget_seen()
+            assert await stored_keys(exact) == []
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_path):
+    async def scenario(cluster, exact):
+        await exact.first_seen(["x"])
+        outdated = {server: server.claims.cache for server in cluster.coordinators.values()}
+        drop_caches(cluster)
+        await exact.first_seen(KEYS)
+        await exact.delete((await stored_keys(exact))[-2])
+        for server, cache in outdated.items():
+            server.claims.cache = cache
+        await assert_reported(exact)
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_no_key_is_granted_before_the_seal_covers_it(tmp_path):
+    async def scenario(cluster, exact):
+        async def claim(key):
+            await exact.first_seen([key])
+            found = await exact.get(seal)
+            return decode_seal(seal.removesuffix(keys.SEAL), found.value).length
+
+        def delay_seals(server):
+            def ask(message, expires, answer):
+                delay_s = 0.3 if message.keys == [seal] else 0
+                asyncio.get_running_loop().call_later(delay_s, server.ask, message, expires, answer)
+
+            server.claims._ask = ask
+
+        *_, seal = await filled(exact)
+        for server in cluster.coordinators.values():
+            delay_seals(server)
+        first = asyncio.create_task(claim("x"))
+        await asyncio.sleep(0.1)
+        assert await asyncio.gather(first, claim("y")) == [5, 6]
+
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("numbers", [(6, 7), (0, 1, 40)])
+def test_gap_in_a_log_of_an_earlier_release_is_reported(tmp_path, numbers):
+    async def scenario(cluster, exact):
+        await log_of_an_earlier_release(exact, numbers)
+        await assert_reported(exact)
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_log_of_an_earlier_release_is_sealed_by_its_next_call(tmp_path):
+    async def scenario(cluster, exact):
+        log = await log_of_an_earlier_release(exact, range(3))
+        assert await exact.first_seen([2]) == [False]
+        await exact.delete(segment_key(log, 2))
+        drop_caches(cluster)
+        await assert_reported(exact)
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_rolled_back_set_goes_on_with_a_warning_and_is_protected_again(tmp_path, monkeypatch):
+    async def scenario(cluster, exact):
+        (id_key, id_), *_, (last, _), _ = (await filled(exact)).items()
+        await exact.delete(last)  # as in a backup that read it before the seal
+        for _ in range(5):
+            await exact.put(id_key, id_)
+        with pytest.warns(RuntimeWarning, match="lacks some claims since a restore"):
+            assert await exact.first_seen(KEYS) == [False, False, True]
+        await exact.delete(last)
+        drop_caches(cluster)
+        await assert_reported(exact)
+
+    monkeypatch.setattr(first_seen_storage, "VERSION_GAP", 5)
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_interrupted_forgetting_is_no_damage(tmp_path, step):
+    async def scenario(cluster, exact):
+        def counted(write):
+            async def run(*arguments, **options):
+                if not next(allowed, False):
+                    raise TimeoutError
+                return await write(*arguments, **options)
+
+            return run
+
+        await filled(exact)
+        allowed, failing = iter([True] * step), (await cluster.connect()).exact
+        for name in ("put", "delete", "delete_many"):
+            setattr(failing, name, counted(getattr(failing, name)))
+        stored = first_seen_storage.StoredSet(failing, b"default", first_seen.TimeBudget(None))
+        with pytest.raises(TimeoutError):
+            await stored.forget()
+        assert await exact.first_seen(["a"]) == [step >= 2]
+        await exact.forget_seen()
+        assert await stored_keys(exact) == []
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_forgetting_during_calls_is_no_damage(tmp_path):
+    async def scenario(cluster, exact):
+        async def work(one):
+            for number in range(12):
+                await one.first_seen([number])
+
+        others = [(await cluster.connect()).exact for _ in range(3)]
+        workers = asyncio.gather(*map(work, others))
+        for pause in range(8):
+            await asyncio.sleep(pause / 1000)
+            await exact.forget_seen()
+        await workers
+
+    on_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("reads", range(1, 5))
+def test_set_that_is_made_and_forgotten_while_a_call_looks_is_no_damage(tmp_path, reads):
+    async def scenario(cluster, exact):
+        async def get(*arguments, **options):
+            found, count = await other.get(*arguments, **options), next(counts)
+            if count == 0:
+                await other.first_seen(["a"])
+            elif count == reads:
+                await other.forget_seen()
+            return found
+
+        other, counts, exact.get = (await cluster.connect()).exact, itertools.count(), get
+        assert await exact.first_seen(["b"]) == [True]
+
+    on_cluster(tmp_path, scenario)

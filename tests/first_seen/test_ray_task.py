@@ -1,0 +1,91 @@
+"""What `first_seen` concludes from Ray's runtime context, and when it says that it cannot know."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import warnings
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from dynamo_ray.client import first_seen, ray_task
+from dynamo_ray.core.first_seen.claimants import takes_over
+
+
+@pytest.fixture
+def claimant_in(monkeypatch):
+    def claimant(session="1", worker="w", attempt=0, depth=1, is_async=False, function="my.work"):
+        core = SimpleNamespace(
+            get_current_task_attempt_number=lambda: attempt,
+            push_error=lambda job, kind, text, at: claimant.pushed.append(text),
+            get_task_depth=lambda: depth,
+            current_actor_is_asyncio=lambda: is_async,
+        )
+        context = SimpleNamespace(
+            worker=Mock(mode=1, core_worker=core),
+            get_task_name=lambda: "work",
+            get_task_function_name=lambda: function,
+            get_task_id=lambda: "c8ef45cc",
+            get_worker_id=lambda: worker,
+            get_session_name=lambda: session,
+        )
+        ray = SimpleNamespace(
+            is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
+        )
+        monkeypatch.setitem(sys.modules, "ray", ray)
+        return first_seen.prepare_call([], "default", None).claimant
+
+    claimant.pushed = []
+    monkeypatch.setattr(ray_task, "_is_forked", lambda: False)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        yield claimant
+
+
+def test_only_a_later_attempt_or_another_worker_is_a_rerun(claimant_in):
+    first = claimant_in()
+    assert not takes_over(claimant_in(), first)
+    assert takes_over(claimant_in(attempt=1), first)
+    assert takes_over(claimant_in(worker="restarted"), first)
+    assert not takes_over(claimant_in(session="2", attempt=1), first)
+
+
+@pytest.mark.parametrize(
+    ("where", "reason"),
+    [
+        ({"depth": 2}, "a task submitted this task"),
+        ({"is_async": True}, "async actor"),
+        ({"function": "ray.data._internal.map_operator._map_task"}, "use dynamo_ray.drop_seen"),
+    ],
+)
+def test_call_that_cannot_know_says_so_unless_it_has_an_id(claimant_in, where, reason):
+    with pytest.warns(RuntimeWarning, match=reason):
+        claimant_in(**where)
+    with pytest.warns(RuntimeWarning, match=reason):
+        first_seen.prepare_call([], "default", None)
+    first_seen.prepare_call([], "default", "named")
+    assert [reason in text for text in claimant_in.pushed] == [True], "the driver is told once"
+
+
+def test_program_that_a_task_has_started_is_warned_but_a_submitted_job_is_not(monkeypatch):
+    monkeypatch.delitem(sys.modules, "ray", raising=False)
+    monkeypatch.setenv("RAY_RAYLET_PID", "1")
+    with pytest.warns(RuntimeWarning, match="started by a Ray task"):
+        assert ray_task.current_run() is None
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert ray_task.current_run() is None
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="needs Linux")
+def test_fork_before_the_import_is_noticed():
+    program = (
+        "import os; child = os.fork(); child and os.wait()\n"
+        "from dynamo_ray.client.ray_task import _is_forked; print(_is_forked(), flush=True)"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program], timeout=60, text=True)
+    assert output.split() == ["True", "False"]
