@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.traces import Trace
     from dynamo_ray.cluster.connecting import connect, connect_async
     from dynamo_ray.cluster.datasets import read_dataset, write_dataset
+    from dynamo_ray.cluster.deduplicating import drop_seen
     from dynamo_ray.cluster.deleting import delete_cluster
     from dynamo_ray.cluster.lifecycle import Cluster, attach, start
     from dynamo_ray.cluster.redis_urls import redis_url
@@ -125,6 +126,7 @@ _HOMES = {
     "resolvers": ("Resolver", "Sibling", "keep_all", "last_write_wins", "union_of_sets"),
     "admin.redis_status": ("RedisStatus",),
     "admin.status": ("NodeStatus", "Status"),
+    "cluster.deduplicating": ("drop_seen",),
     "cluster.datasets": ("read_dataset", "write_dataset"),
 }
 
@@ -183,6 +185,7 @@ __all__ = [
     "connect",
     "connect_async",
     "delete_cluster",
+    "drop_seen",
     "keep_all",
     "last_write_wins",
     "read_dataset",

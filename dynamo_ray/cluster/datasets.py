@@ -123,7 +123,7 @@ def read_dataset(
     if tasks is not None and (not isinstance(tasks, Integral) or tasks < 1):
         raise BadRequestError(f"tasks must be an integer of at least 1, not {tasks!r}")
     blocks, key_prefix = None if tasks is None else int(tasks), key_bytes(prefix)
-    way = _reachable(cluster, address, token)
+    way = reachable_way(cluster, address, token)
     read = Reading(way, siblings, codec, key_prefix)
     from dynamo_ray.actors.datasets import dataset_of
 
@@ -161,7 +161,7 @@ def write_dataset(
         )
     columns, options = (columns[0], columns[1]), _options(manner)
     check_dataset(dataset, columns, codec is not None)
-    writing = Writing(_reachable(cluster, address, token), columns, codec, options)
+    writing = Writing(reachable_way(cluster, address, token), columns, codec, options)
     from dynamo_ray.actors.datasets import write_to
 
     return sum_counts(write_to(dataset, partial(write_tables, writing)))
@@ -241,7 +241,7 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
     schema = dataset.schema(fetch_if_missing=False)
     if schema is None:
         return
-    if problem := _missing_column("dataset", schema.names, columns):
+    if problem := missing_column("dataset", schema.names, columns):
         raise BadRequestError(problem)
     types = dict(zip(schema.names, schema.types, strict=True))
     key, value = (types[name] for name in columns)
@@ -257,7 +257,7 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
         )
 
 
-def _missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> str:
+def missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> str:
     name = next((name for name in wanted if name not in names), None)
     return "" if name is None else f"the {what} has no column {name!r}; it has {', '.join(names)}"
 
@@ -270,7 +270,9 @@ def _is_wrong_type(kind: Any, wanted: frozenset[str]) -> bool:
     return not pa.types.is_null(kind) and str(kind).partition("[")[0] not in wanted
 
 
-def _reachable(cluster: str | None, address: str | Sequence[str] | None, token: str | None) -> Way:
+def reachable_way(
+    cluster: str | None, address: str | Sequence[str] | None, token: str | None
+) -> Way:
     way = connect_args(cluster, address, token, None, "server", "wire", {})
     return with_address(way) if way.address is None else way
 
@@ -365,7 +367,7 @@ def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failu
     previous = None
     for table in given:
         # Blocks can have different schemas, so each one is checked.
-        problem = _missing_column("row", table.column_names, writing.columns)
+        problem = missing_column("row", table.column_names, writing.columns)
         for batch in table.to_batches(TABLE_ROWS):
             keys, values = _cells(batch, key_column), _cells(batch, value_column)
             for key, value in zip(keys, values, strict=True):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ray
+
+import dynamo_ray
 
 pytestmark = pytest.mark.ray
 
@@ -56,3 +60,107 @@ def test_dataset_loses_no_row_if_a_worker_dies_after_claiming_it(cluster, tmp_pa
     with cluster.connect(timeout_s=10) as client:
         unique = pages.map_batches(new_rows, batch_format="pyarrow", batch_size=30).take_all()
     assert sorted(row["url"] for row in unique) == sorted(f"/{n}" for n in range(70))
+
+
+def test_subtask_and_async_actor_are_warned_but_a_task_of_the_driver_is_not(cluster, capfd):
+    def warnings_of(client):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            client.exact.first_seen([])
+        return " ".join(str(one.message) for one in caught)
+
+    ask = ray.remote(num_cpus=0)(warnings_of)
+
+    @ray.remote(num_cpus=0)
+    class Parent:
+        async def ask(self, client):
+            return warnings_of(client), await ask.remote(client)
+
+    with cluster.connect(timeout_s=10) as client:
+        assert ray.get(ask.remote(client), timeout=120) == ""
+        own, of_subtask = ray.get(Parent.remote().ask.remote(client), timeout=120)
+    assert "async actor" in own and "a task submitted this task" in of_subtask
+    shown, gives_up_at = "", time.monotonic() + 60
+    while "a task submitted this task" not in shown:  # although workers' logs are not shown here
+        assert time.monotonic() < gives_up_at
+        time.sleep(0.05)
+        shown += "".join(capfd.readouterr())
+
+
+def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(cluster, tmp_path):
+    @ray.remote(max_calls=1, max_retries=1, num_cpus=0)
+    def train(address, token):
+        def work():
+            import dynamo_ray
+
+            exact = dynamo_ray.connect(address=address, token=token, timeout_s=10).exact
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                count = sum(exact.first_seen(range(100), name="forked"))
+            results.put((count, any("may outlive it" in str(one.message) for one in caught)))
+
+        fork = multiprocessing.get_context("fork")
+        results = fork.Queue()
+        for _ in range(2):
+            fork.Process(target=work, daemon=True).start()
+        counts = sorted(results.get(timeout=60) for _ in range(2))
+        if not (tmp_path / "first").exists():
+            (tmp_path / "first").write_text(repr(counts))
+            os._exit(1)
+        return repr(counts)
+
+    second = ray.get(train.remote(cluster.addresses, cluster.token), timeout=180)
+    assert (tmp_path / "first").read_text() == second == "[(0, True), (100, True)]"
+
+
+@pytest.fixture
+def data():
+    return pytest.importorskip("ray.data", reason="the extra `data` is not installed")
+
+
+def urls_of(dataset):
+    return sorted(row["url"] for row in dataset.take_all())
+
+
+@pytest.mark.slow
+def test_drop_seen_gives_the_same_keys_in_every_pass(cluster, data, tmp_path):
+    def die_once(rows):
+        if not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return rows
+
+    rows = [{"url": n % 70, "n": n} for n in range(200)]
+    pages = data.from_items(rows, override_num_blocks=3).random_shuffle()
+    with cluster.connect(timeout_s=10) as client:
+        client.exact.first_seen(range(10), name="passes")
+        unique = dynamo_ray.drop_seen(pages, cluster.name, column="url", name="passes")
+        assert unique.rename_columns(["link", "n"]).materialize().count() == 60
+        assert urls_of(unique.map_batches(die_once, batch_size=7)) == list(range(10, 70))
+        assert all(row in rows for row in unique.take_all())
+        assert client.exact.first_seen([69, 70], name="passes") == [False, True]
+
+
+@pytest.mark.slow
+def test_two_jobs_share_out_the_keys_and_a_job_with_an_id_can_be_repeated(cluster, data):
+    def job(call_id, blocks):
+        pages = data.range(300, override_num_blocks=blocks).rename_columns({"id": "url"})
+        options = {"column": "url", "name": "jobs", "call_id": call_id}
+        return urls_of(dynamo_ray.drop_seen(pages, cluster.name, **options))
+
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(job, ["monday", "tuesday"], [1, 2])
+    assert sorted(first + second) == list(range(300))
+    assert job("monday", 3) == first and job("tuesday", 3) == second
+
+
+@pytest.mark.slow
+def test_drop_seen_refuses_unusable_keys_before_it_claims_any(cluster, data):
+    pages = data.from_items([{"url": "/a"}, {"url": None}])
+    with pytest.raises(dynamo_ray.BadRequestError, match="no column 'link'; it has url"):
+        dynamo_ray.drop_seen(pages, cluster.name, column="link")
+    with pytest.raises(Exception, match="filter out nulls"):
+        dynamo_ray.drop_seen(pages, cluster.name, column="url", name="nulls")
+    assert dynamo_ray.drop_seen(pages.limit(0), cluster.name, column="url").count() == 0
+    with cluster.connect(timeout_s=10) as client:
+        assert client.exact.first_seen(["/a"], name="nulls") == [True]
