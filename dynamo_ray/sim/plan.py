@@ -100,6 +100,9 @@ class Plan:
     siblings: int = Limits().siblings
     fold_period: int = policy.FOLD_PERIOD
     small_bytes: int = policy.SMALL_BYTES
+    first_seen_clients: int = 0
+    first_seen_damage: bool = False
+    """If True, a client deletes or garbles one of the exact keys of a `first_seen` set."""
 
     @property
     def changes(self) -> bool:
@@ -203,6 +206,21 @@ def draw_shared_plan(world: World) -> Plan:
         small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
         burst_share=rng.choice((0.0, 0.2, 0.4)),
         faults=plan.faults | {"point"},
+    )
+
+
+def draw_first_seen_plan(world: World) -> Plan:
+    """Return the seed's plan with clients of `first_seen`, and one client of exact keys."""
+    plan, rng = draw_plan(world), world.stream("first seen")
+    return replace(
+        plan,
+        clients=0,
+        exact_clients=1,  # which also enables the faults and final checks of exact keys
+        redis_clients=0,
+        prefix_clients=0,
+        first_seen_clients=rng.randint(2, 4),
+        first_seen_damage=rng.random() < 0.2,
+        operations=min(plan.operations, 8),
     )
 
 

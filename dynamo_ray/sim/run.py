@@ -27,10 +27,11 @@ from dynamo_ray.sim.faults import (
     draw_tape,
     draw_upgrade,
 )
+from dynamo_ray.sim.first_seen import FirstSeenWorkload
 from dynamo_ray.sim.history import OK, History, Read
 from dynamo_ray.sim.ladder import draw_ladder
 from dynamo_ray.sim.nemesis import Nemesis
-from dynamo_ray.sim.plan import Plan, draw_plan, draw_shared_plan
+from dynamo_ray.sim.plan import Plan, draw_first_seen_plan, draw_plan, draw_shared_plan
 from dynamo_ray.sim.prefix_checks import check_prefixes
 from dynamo_ray.sim.prefixes import PrefixWorkload
 from dynamo_ray.sim.redis_clients import RedisWorkload
@@ -118,6 +119,7 @@ class Run:
         self.redis = RedisWorkload(self.cluster, self.exact)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
         self.shared = SharedWorkload(self.cluster)
+        self.first_seen = FirstSeenWorkload(self.cluster, self.exact.history)
         self.keys = [*self.shared.keys, *self.keys]
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
@@ -149,8 +151,9 @@ class Run:
         self.redis.begin()
         self.prefixes.begin()
         self.shared.begin()
+        self.first_seen.begin()
         clients = [*self.clients, *self.exact.clients, *self.redis.clients, *self.prefixes.clients]
-        clients += self.shared.clients
+        clients += [*self.shared.clients, *self.first_seen.clients]
         limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
             self._violation("calm", "a client did not finish its workload within the time limit")
@@ -190,6 +193,7 @@ class Run:
         self.exact.final_check()
         self.redis.final_check()
         self.prefixes.final_check()
+        self.first_seen.final_check()
 
     def _read_all(self, name: str) -> bool:
         """Read every key from all its owners. Return whether that worked and the cluster idles."""
@@ -208,7 +212,7 @@ class Run:
             self._violation("error", text)
         self.world.problems.clear()
         verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
-        verdicts += self.redis.verdicts() + self.shared.verdicts()
+        verdicts += self.redis.verdicts() + self.shared.verdicts() + self.first_seen.verdicts()
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -301,6 +305,11 @@ def run_seed(
 def run_shared_seed(seed: int, **changes: Any) -> Result:
     """Run the seed's cluster and faults with clients of shared values only. See `run_seed`."""
     return run_seed(seed, draw_shared_plan(World(seed)), **changes)
+
+
+def run_first_seen_seed(seed: int, **changes: Any) -> Result:
+    """Run the seed's cluster and faults with clients of `first_seen`. See `run_seed`."""
+    return run_seed(seed, draw_first_seen_plan(World(seed)), **changes)
 
 
 def _run(seed: int, plan: Plan | None, tape: Sequence[Fault] | None, trace: bool) -> Result:
