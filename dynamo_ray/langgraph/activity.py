@@ -108,7 +108,9 @@ class Activity:
                 return
             while writes & pending():
                 waited_s = runtime.monotonic() - began
-                if waited_s >= PATIENCE_S:
+                if waited_s >= PATIENCE_S:  # their event loop may be gone, so nobody waits again
+                    self._writes -= writes
+                    self._callers -= writes
                     return
                 await sleep(max(POLL_S, waited_s / 4))
             if self._checkpoint > now:  # the run is alive, and its earlier checkpoints are stored

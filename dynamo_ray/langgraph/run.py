@@ -25,13 +25,14 @@ from dynamo_ray.langgraph.records import CheckpointEntry, Entry, Head, WritesEnt
 from dynamo_ray.langgraph.serializing import Channels, Typed
 from dynamo_ray.langgraph.snapshot import StaleSnapshotError
 from dynamo_ray.langgraph.thread import Attempts, State, Thread, random_name
+from dynamo_ray.langgraph.transcripts import Transcripts
 from dynamo_ray.langgraph.turn import Turn, busy
 
 # The checkpoint that ends a step follows the step's last writes at once. They wait this long for
 # it, so that one commit stores both.
 LINGER_S = 0.002
 
-_IMPORTED = id_for_now()[-12:]  # random
+_IMPORTED = id_for_now()  # tells apart processes with the same pid
 _graph_runs: WeakValueDictionary[str, Run] = WeakValueDictionary()
 _last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
@@ -53,7 +54,7 @@ class Run:
     def __init__(self, thread: Thread, turn: Turn | None) -> None:
         self.thread, self._turn = thread, turn
         self.open_answer: OpenAnswer | None = None
-        self.activity = Activity.of(thread)
+        self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
         self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
@@ -66,6 +67,7 @@ class Run:
         # By namespace: the id of the latest checkpoint, its channels' versions, and their values.
         self._reusable: dict[str, tuple[str, Mapping[str, Any], Channels]] = {}
         self._last_reads: list[tuple[str, str | None]] = []  # None if the namespace was empty
+        self._parent_of_read: tuple[str, str | None] | None = None
         self._committing = thread.connection.new_lock()
         self._mutex = threading.Lock()  # for the following, never held during a request
         self._queue: deque[Waiting] = deque()
@@ -108,20 +110,27 @@ class Run:
         name = namespace, checkpoint_id
         return name in self._known or name in self._last_reads
 
-    def has_made(self, entry: CheckpointEntry, is_from_graph: bool) -> bool:
-        """Return whether a checkpoint is a new one, as opposed to one imported or put again."""
-        continues = is_from_graph or (entry.namespace, entry.parent) in self._last_reads
-        is_new = entry.id > self._began and (entry.namespace, entry.id) not in self._known
-        return is_new and continues and (is_from_graph or entry.parent is not None)
+    def has_made(
+        self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
+    ) -> bool:
+        """Return whether a checkpoint is the run's new one, and not imported or put again."""
+        if (namespace, checkpoint_id) in self._known:
+            return False
+        is_child = parent is not None and (namespace, parent) in self._last_reads
+        is_copy = (namespace, parent) == self._parent_of_read  # as `update_state` can make
+        is_related = is_from_graph or is_child or is_copy
+        return is_related and self._began < checkpoint_id < id_for_now()
 
-    def observe(self, state: State, namespace: str, checkpoint_id: str | None) -> None:
+    def observe(self, state: State, namespace: str, checkpoint: CheckpointEntry | None) -> None:
         """Record what the run has read. Its first read is the one that it must continue."""
+        checkpoint_id = None if checkpoint is None else checkpoint.id
         with self._mutex:
             if self._state is None:
                 self._state, self._seen = state, position_of(state.head)
             self._last_reads = [*self._last_reads[-1:], (namespace, checkpoint_id)]
-            if checkpoint_id is not None:
-                self._known[namespace, checkpoint_id] = state.head.page_area
+            if checkpoint is not None:
+                self._known[namespace, checkpoint.id] = state.head.page_area
+                self._parent_of_read = namespace, checkpoint.parent
 
     def offer_for_reuse(
         self, entry: CheckpointEntry, versions: Mapping[str, Any], small: Mapping[str, Typed]

@@ -141,22 +141,33 @@ class Runs:
         return run
 
     def for_writing(
-        self, thread: Thread, configurable: Configurable, namespace: str, checkpoint_id: str | None
+        self,
+        thread: Thread,
+        configurable: Configurable,
+        namespace: str,
+        checkpoint_id: str | None,
+        child: str = "",
     ) -> Run:
-        """Return the run for a write that continues this checkpoint."""
+        """Return the run that adds writes, or the checkpoint `child`, to this checkpoint."""
         invocation = self.invocation(thread, configurable)
         if invocation and invocation.caller and invocation.caller.is_over:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)
-        run = self.that_has_seen(thread, configurable, namespace, checkpoint_id)
-        return run or self._of_graph(thread, configurable) or self._new_run(thread, configurable)
-
-    def that_has_seen(
-        self, thread: Thread, configurable: Configurable, namespace: str, checkpoint_id: str | None
-    ) -> Run | None:
-        """Return the caller's run if it has read or written this checkpoint."""
+        if run := self._of_graph(thread, configurable):
+            return run
         read = _read_of(thread)
-        run = self._of_graph(thread, configurable) or (read and read.run)
-        return run if run and run.has_seen(namespace, checkpoint_id) else None
+        if read is not None and (run := read.run) is not None:
+            is_made = run.has_made(namespace, child, checkpoint_id, is_from_graph=False)
+            if is_made or run.has_seen(namespace, checkpoint_id):
+                return run
+        return self._new_run(thread, configurable)
+
+    def has_seen(
+        self, thread: Thread, configurable: Configurable, namespace: str, checkpoint_id: str
+    ) -> bool:
+        """Return whether the caller's run has read or put this checkpoint."""
+        read = _read_of(thread)
+        run = self._of_graph(thread, configurable) or (None if read is None else read.run)
+        return run is not None and run.has_seen(namespace, checkpoint_id)
 
     def _of_graph(self, thread: Thread, configurable: Configurable) -> Run | None:
         if invocation := self.invocation(thread, configurable):
@@ -195,9 +206,11 @@ class Runs:
             for place in self._places():
                 writer = place.writer()
                 call = None if writer is None else self._by_writer.get(writer)
-                invocation = None if call is None else call.invocations.get(thread.id)
-                # A subgraph without checkpoints makes no calls, but has its parent's control.
-                if invocation := invocation or self._by_control.get((id(place.control), thread.id)):
+                if call is not None:
+                    invocation = call.invocations.get(thread.id)
+                else:  # a subgraph without checkpoints makes no calls, but has its parent's control
+                    invocation = self._by_control.get((id(place.control), thread.id))
+                if invocation is not None:
                     return Node(invocation, place)
         return None
 

@@ -115,7 +115,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             snapshot = thread.snapshot(state.head, namespace)
             entry = await history.select(snapshot, namespace, checkpoint_id)
             tuples = await history.load_tuples(self.serde, snapshot, [entry] if entry else [])
-            run.observe(state, namespace, entry.id if entry else None)
+            run.observe(state, namespace, entry)
             if starts_graph:
                 await run.check_turn(state.head)
             if entry is None:
@@ -204,7 +204,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         def on_read(state: State, entry: CheckpointEntry) -> None:
             # A subgraph that is replayed continues a checkpoint that it has listed.
             if invocation is not None:
-                invocation.run.observe(state, entry.namespace, entry.id)
+                invocation.run.observe(state, entry.namespace, entry)
 
         return Listing(self.serde, self._threads, query, limit, on_read)
 
@@ -223,14 +223,16 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         self, config: RunnableConfig, channels: Sequence[str]
     ) -> Work[Mapping[str, DeltaChannelHistory]]:
         thread, namespace, checkpoint_id = self._address(config)
-        reader = self._runs.that_has_seen(thread, config["configurable"], namespace, checkpoint_id)
+        was_read = checkpoint_id is not None and self._runs.has_seen(
+            thread, config["configurable"], namespace, checkpoint_id
+        )
 
         async def read(state: State) -> Mapping[str, DeltaChannelHistory]:
             snapshot = thread.snapshot(state.head, namespace)
             entry = await history.select(snapshot, namespace, checkpoint_id)
             if entry is not None:
                 return await history.delta_history(self.serde, snapshot, entry, channels)
-            if checkpoint_id is not None and reader is not None:
+            if was_read:
                 # The caller has just read this checkpoint, and must not take its channels as empty.
                 raise ThreadMovedOnError(thread.id, Refusal.PRUNED.value)
             return {channel: {"writes": []} for channel in channels}
@@ -271,19 +273,20 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     ) -> tuple[Run, Work[RunnableConfig]]:
         """Serialize a checkpoint before a node can change its values. Return how to store it."""
         thread, namespace, parent = self._address(config)
-        run = self._runs.for_writing(thread, config["configurable"], namespace, parent)
-        invocation = self._runs.invocation(thread, config["configurable"])
+        configurable = config["configurable"]
+        run = self._runs.for_writing(thread, configurable, namespace, parent, checkpoint["id"])
+        invocation = self._runs.invocation(thread, configurable)
         versions = checkpoint["channel_versions"]
         old_versions = {name: one for name, one in versions.items() if name not in new_versions}
         draft, small = serializing.checkpoint_entry(
             self.serde,
             namespace,
             parent,
-            checkpoint,
+            run.transcripts.resolve(checkpoint),
             get_checkpoint_metadata(config, metadata),
             run.reusable(namespace, parent, old_versions),
         )
-        if not run.has_made(draft, is_from_graph=invocation is not None):
+        if not run.has_made(namespace, draft.id, parent, is_from_graph=invocation is not None):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:
             run.activity.note_checkpoint(draft.id)

@@ -139,7 +139,7 @@ class Turn:
                     left_s = give_up - runtime.monotonic()
                     if found.found and left_s <= 0:
                         break
-                    if found.found:
+                    if found.found and not self._is_over:
                         self._is_waiting = True
                         await self._connection.wait(key, found.version, min(left_s, LONGEST_WAIT_S))
                         self._is_waiting = False

@@ -202,6 +202,24 @@ def test_runs_that_share_a_control_do_not_share_their_subgraphs(in_virtual_time)
     in_virtual_time(scenario)
 
 
+def test_helper_does_not_join_a_run_with_which_its_caller_only_shares_a_control(in_virtual_time):
+    async def scenario(saver):
+        async def wait(state):
+            await asyncio.sleep(2)
+
+        async def intrude(state):
+            await chain(saver, logs("helper")).ainvoke({"log": []}, on())
+
+        control = RunControl()
+        first = asyncio.create_task(chain(saver, wait).ainvoke({"log": []}, on(), control=control))
+        await asyncio.sleep(1)
+        await chain(saver, intrude).ainvoke({"log": []}, on("other"), control=control)
+        with pytest.raises(ThreadMovedOnError):
+            await first
+
+    in_virtual_time(scenario)
+
+
 def test_turn_excludes_others_after_its_thread_has_expired(in_virtual_time):
     async def scenario(saver):
         async def outsider():

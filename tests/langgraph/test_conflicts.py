@@ -110,12 +110,13 @@ def test_run_does_not_bring_back_a_thread_that_was_deleted(saver):
     assert asyncio.run(stored_keys(saver)) == []
 
 
-def test_update_of_a_state_that_has_changed_is_refused(saver):
+@pytest.mark.parametrize("as_node", [None, "__copy__"])
+def test_update_of_a_state_that_has_changed_is_refused(saver, as_node):
     graph = chain(saver, "a")
     graph.invoke({"log": []}, on())
     late = after_first_read(twin(saver), lambda: graph.invoke({"log": []}, on()))
     with pytest.raises(ThreadMovedOnError):
-        chain(late, "a").update_state(on(), {"log": ["loser"]})
+        chain(late, "a").update_state(on(), {"log": ["loser"]}, as_node)
     assert graph.get_state(on()).values == {"log": ["a", "a"]}
 
 

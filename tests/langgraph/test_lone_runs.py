@@ -250,6 +250,21 @@ def test_answer_of_another_process_is_replaced_but_its_steps_only_in_a_turn(
     in_virtual_time(scenario)
 
 
+def test_answer_that_was_stopped_from_the_keyboard_can_be_replaced(saver):
+    def pay(state):
+        answer = interrupt("pay?")
+        chain(None, "noted").invoke({"log": []})
+        if answer == "approve":
+            raise KeyboardInterrupt
+        return {"log": [answer]}
+
+    graph = chain(saver, pay)
+    graph.invoke({"log": []}, on())
+    with pytest.raises(KeyboardInterrupt) as _kept_alive:
+        graph.invoke(Command(resume="approve"), on())
+    assert graph.invoke(Command(resume="reject"), on()) == {"log": ["reject"]}
+
+
 # ---- nodes that use their own thread
 
 

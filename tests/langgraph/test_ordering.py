@@ -114,6 +114,7 @@ def test_fork_from_a_slow_clock_stays_the_latest_when_an_older_one_is_put_again(
         ahead = checkpoint_of() | {"id": "f" * 36}
         await saver.aput(first, ahead, {"step": 1}, {})
         fork = await chain(saver, answer).aupdate_state(first, {"log": ["fork"]}, as_node="n0")
+        await saver.aget_tuple(first)
         await saver.aput(first, ahead, {"step": 1, "rating": 5}, {})
         assert (await saver.aget_tuple(on())).config == fork
 

@@ -12,6 +12,7 @@ from typing import Annotated, TypedDict
 
 import cloudpickle
 import pytest
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.checkpoint.base import id as checkpoint_ids
 from langgraph.checkpoint.memory import InMemorySaver
@@ -26,7 +27,6 @@ from tests.langgraph.harness import (
     Log,
     chain,
     checkpoint_of,
-    contents,
     delta_log,
     leftovers,
     new_prefix,
@@ -246,13 +246,23 @@ def test_copies_of_a_checkpointer_share_its_runs_and_pickles_work(saver):
         assert chain(restored, "a").get_state(config).values == {"log": ["a"]}
 
 
-def test_transcript_channel_is_rejected_and_stores_no_messages(saver):
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_transcript_channel_holds_the_same_messages_as_in_memory(saver, durability):
     class State(TypedDict):
         messages: Annotated[list, TranscriptChannel]
 
-    with pytest.raises(TypeError, match="get_transcript"):
-        chain(saver, lambda _: {}, state=State).invoke({"messages": [("user", "hi")]}, on())
-    assert not any("messages" in values for values, _ in asyncio.run(contents(saver)))
+    def says(text, name):
+        return lambda _: {"messages": [AIMessage(text, id=name)]}
+
+    def program(saver):
+        nodes = says("a", "1"), says("b", "2"), lambda _: {}, says("edited", "2"), says("c", "3")
+        graph = chain(saver, *nodes, state=State)
+        for name in "xy":
+            graph.invoke({"messages": [HumanMessage(name, id=name)]}, on(), durability=durability)
+        graph.update_state(on(), {"messages": [RemoveMessage("1")]})
+        return [state.values for state in graph.get_state_history(on())]
+
+    assert program(saver) == program(InMemorySaver())
 
 
 @pytest.mark.parametrize("kind", ["InMemorySaver", "another prefix"])

@@ -1,0 +1,41 @@
+"""Stores a `TranscriptChannel` as a list of messages, which LangGraph also accepts for one.
+
+Such a channel hands over only its new messages, until it has been loaded from a list. So only the
+run that writes the first message needs this, and it has seen all the others.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from langgraph.checkpoint.base import Checkpoint
+
+from dynamo_ray.errors import BadRequestError
+
+
+class Transcripts:
+    """The messages that one run has put so far, by the id of their transcript."""
+
+    def __init__(self) -> None:
+        self._messages: dict[str, list[Any]] = {}
+
+    def resolve(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Return the checkpoint with all messages in place of each addition to a transcript."""
+        values = {
+            # The class is private, so importing it could break with any release.
+            name: self._extended(value) if type(value).__name__ == "_TranscriptWrite" else value
+            for name, value in checkpoint["channel_values"].items()
+        }
+        return {**checkpoint, "channel_values": values}
+
+    def _extended(self, write: Any) -> list[Any]:
+        earlier = self._messages.pop(write.parent_transcript_id, None)
+        earlier = self._messages.get(write.transcript_id, earlier or [])
+        if len(earlier) < write.base:
+            raise BadRequestError(
+                "the checkpoint continues a transcript that this run has not written;"
+                " put the list of all its messages instead"
+            )
+        messages = [*earlier[: write.base], *(entry.value for entry in write.entries)]
+        self._messages[write.transcript_id] = messages
+        return messages
