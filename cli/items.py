@@ -261,7 +261,11 @@ class Converter:
         return row | added, text
 
     def _key(self, row: dict[str, Any]) -> bytes:
+        if not self.columns.more_keys:
+            return self._cell(row, self.columns.key or "key", is_key=True)
         *first, last = (self._cell(row, column, is_key=True) for column in self.columns.keys)
+        if not all([*first, last]):  # in CSV, that is how a missing value looks
+            raise ValueError("a field of the key is empty")
         # Without the escapes, the fields a:b and c would give the same key as a and b:c.
         escaped = [re.sub(rb"[:\\]", rb"\\\g<0>", part) for part in first]
         if escaped != first:

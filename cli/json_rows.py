@@ -202,7 +202,7 @@ class JsonSource(TextSource):
             self._columns = self._columns.of_dump(row.get("exact") is True)
             return
         try:
-            row, export = self._untyped(row, text)
+            row, export = self._untyped(row, text) if text.count("{") > 1 else (row, "")
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
             return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import replace
@@ -59,7 +58,7 @@ class PartsSource(Source):
         self._header: list[str] = []
         self._has_content = False
         for _, key, size, _ in walk(folder):
-            self._survey(PurePosixPath(os.fsdecode(key)), size)
+            self._survey(_name_of(key), size)
         if not self.total:
             raise EmptyInputError(str(folder))
 
@@ -91,7 +90,7 @@ class PartsSource(Source):
 
     def __iter__(self) -> Iterator[BulkInput]:
         for path, key, size, why in walk(self._folder):
-            name = PurePosixPath(os.fsdecode(key))
+            name = _name_of(key)
             if name.name == DYNAMODB_MANIFEST and not why:
                 yield from _missing_parts(Path(path), name)
             elif _is_part(name):
@@ -125,6 +124,10 @@ class PartsSource(Source):
                 if part.header != self._header:
                     self.notes[OTHER_HEADER] += 1
         self._has_content = True
+
+
+def _name_of(key: bytes) -> PurePosixPath:
+    return PurePosixPath(key.decode(errors="surrogateescape"))  # UTF-8 in every locale
 
 
 def _is_part(name: PurePosixPath) -> bool:

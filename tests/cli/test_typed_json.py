@@ -125,3 +125,8 @@ def test_path_may_lead_through_item_or_into_a_compound_id(tmp_path: Path) -> Non
     document = {"_id": {"user": {"$oid": OID}, "n": {"$numberInt": "2"}}}
     assert list(from_text(tmp_path, document, "_id.user,_id.n").rows) == [f"{OID}:2"]
     assert list(from_text(tmp_path, document, "_id.user,_id.other").refused) == ["line 1"]
+
+
+def test_key_with_an_empty_field_is_refused(tmp_path: Path) -> None:
+    found = loaded(written(tmp_path, {"0.csv": b"a,b,v\n,,1\nx,,2\n,y,3\nx,y,4\n"}), "a,b")
+    assert list(found.values) == ["x:y"] and len(found.refused) == 3
