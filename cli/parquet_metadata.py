@@ -23,6 +23,9 @@ class WriterMetadata:
         self.is_duckdb = created_by.startswith("DuckDB")
         self.is_spark = any(name.startswith(SPARK) for name in self._pairs)
         self.is_hive = not self.is_spark and any(n.startswith("writer.") for n in self._pairs)
+        # Older Arrow writes INT96 times before 1970 with a negative time of day.
+        arrow = re.match(r"parquet-cpp\S* version (\d+)", created_by)
+        self.has_negative_int96 = arrow is not None and int(arrow[1]) < 27
         self._is_java = created_by.startswith("parquet-mr")
         self.zone = self._pairs.get(f"{SPARK}timeZone") or self._pairs.get("writer.time.zone")
         self.spark_types: dict[str, list[str]] = {}  # for each column, the types of its leaves

@@ -37,6 +37,7 @@ WHICH_ZONE = (
     "times before 1900 in the legacy calendar of Spark or Hive, whose offset from UTC the file "
     "does not tell; they may be off by minutes, or by a day"
 )
+WHICH_CENTURY = "INT96 times that may be 584 years too late, because an older pyarrow wrote them"
 IN_UTC = "Spark's INT96 timestamps are stored in UTC, without an offset"
 ROUNDED = "floating-point numbers above 2^53; if they were HUGEINT, DuckDB has rounded them"
 VARIANT = "the column {!r} seems to hold VARIANT, which stays encoded; export it as JSON instead"
@@ -150,6 +151,8 @@ class ColumnReader:
             if abs(count) == 2**63 - 1 and writer.is_duckdb:
                 return "infinity" if count > 0 else "-infinity"
             ns = count * unit_ns
+            if is_int96 and writer.has_negative_int96:
+                ns = self._unshifted(ns)
             if is_julian and ns < times.ZONES_START_NS:
                 if written_in is None or writer.is_hive:
                     self._notes[WHICH_ZONE] += 1
@@ -159,6 +162,15 @@ class ColumnReader:
             return times.timestamp_text(ns, zone)
 
         return self._then(_int96 if is_int96 else _integers, text)
+
+    def _unshifted(self, ns: int) -> int:
+        """Undo the 2**64 ns that pyarrow adds when it reads a negative time of day as unsigned."""
+        fits = -(2**63) <= ns < 2**63
+        if not fits and ns % 1000:  # Arrow has no nanoseconds this far from 1970
+            return ns - 2**64
+        if ns % 1000 == 2**64 % 1000 or 2**63 <= ns < 2**64:
+            self._notes[WHICH_CENTURY] += 1
+        return ns
 
     def _zone(self, name: str) -> tzinfo:
         if zone := times.zone_named(name):

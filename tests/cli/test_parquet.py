@@ -29,6 +29,13 @@ p67zsMIiPK52aBA/5ucCWudb9YTHHcE4foB/G0sT2wfef9WKm3Bd/KgakbJ9rr8QR2f8vBbpuRzWOwuR
 eP/Tv6Rn4SjHQj9KqgnbCnUdxv3c+36VqPQ1J61GkJ7VsRk7OAC16frT3jwwti9Xi3N/tmNcefNg4s8Ma9fazRrb/eVkOjSy
 Tt9ycoWBV8w7xUHWG3nZkdezc9Z+zsrb+VHB6jn9vX5xRyvrAOEN+LXBxZ/0Dy0Rvd8=
 """
+# pyarrow 17 wrote these INT96 times, which its test lists.
+OLD_INT96 = """
+eNoLcAwyFGUQ9RH10RHlADLYRNlkGBgYmICYg5EBCmAMJijNDKXVqmREWSRV2RgkJZizUytFGcQ4xIrEitQ4PGWARjGIgtQD
+qRzRHGyGP7jFYLf7/39WRVUGGDvYRQrI1px0iZOBQedfIFz83zwlBrUrTDKibBDbGMvAdk1iBCK1Q4zI1rFI2pgySLAVJ2ek
+5iaKsgAFVJnArgNaD2QxlgE1SspI6hDjduKsFGthEuNQ4wBSIgwMGgoFiUWFpakluskFBbqJRUX55QplqUXFmfl5CobmegZ6
+BpI6wDAABcNqIA4ABj8AUbVCpQ==
+"""
 # DuckDB 2.0 wrote this row, with the types that its test lists.
 DUCKDB = """
 eNqNVDFv01AQPr84IWrTKgl51rNkKqtSrIBKlERNKMhDqToA6lB1Rgpu7apu7QQ1rqUWEAtiQIgFRsb+AASMHfgBzMDAxIiY
@@ -77,6 +84,14 @@ def test_int96_keeps_its_range_and_precision_at_any_depth(tmp_path: Path) -> Non
     assert cells_of(write(tmp_path, nanos, **INT96)) == ["1969-12-31T23:59:59.999999999"]
     late = pa.array([10**12], pa.timestamp("s"))
     assert list(loaded(write(tmp_path, late, **INT96)).refused) == ["row 1"]
+
+
+def test_int96_before_1970_as_older_pyarrow_wrote_it(tmp_path: Path) -> None:
+    """It wrote 03:00 of 1950-01-02, 0001-01-01, 9999-12-31 and 1500-01-02. The last is unclear."""
+    found = sample(tmp_path, OLD_INT96)
+    days = ["1950-01-02", "0001-01-01", "9999-12-31"]
+    assert [row["v"] for row in found.rows.values()][:3] == [f"{day}T03:00:00" for day in days]
+    assert "584 years" in found.notes
 
 
 def test_legacy_calendar_is_read_as_spark_meant_it(tmp_path: Path) -> None:
