@@ -1,9 +1,11 @@
-"""Tests of the build hook: when a build fails, and when a wheel is specific to one Python."""
+"""Tests of the packaging: the build hook, the metadata, and the documented install commands."""
 
 from __future__ import annotations
 
+import re
 import runpy
 import sys
+import tomllib
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -73,3 +75,15 @@ def test_required_build_does_not_fall_back_to_python(
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", wanted)
     with pytest.raises(FileNotFoundError, match="no compiler"):
         build(hook)
+
+
+def test_package_is_described_by_the_readme() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    assert project["readme"] == "README.md"
+
+
+def test_docs_do_not_install_the_package_by_name() -> None:
+    """No index has the package, so its name would fail or install a stranger's code."""
+    by_name = re.compile(r"""(pip install|uv add)[^`\n]* ['"]?dynamo[-_]ray(?![-/\w])""")
+    pages = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.*")]
+    assert not [page.name for page in pages if by_name.search(page.read_text("utf-8"))]

@@ -79,6 +79,12 @@ def test_compressed_part_is_read_and_truncated_one_is_refused(
     assert "cannot be read" in why
 
 
+def test_hadoop_file_that_ends_within_the_size_of_a_block_is_refused(tmp_path: Path) -> None:
+    cut = hadoop("snappy", b"key\na\n") + hadoop("snappy", b"b\n")[:2]
+    (why,) = loaded(written(tmp_path, {"0.csv.snappy": cut})).refused.values()
+    assert "ends too early" in why
+
+
 def test_archive_of_several_files_is_refused(tmp_path: Path) -> None:
     written(tmp_path, {"rows.csv.zip": zipped(b"key\na\n", b"key\nb\n")})
     with pytest.raises(CommandError, match="holds 2 files"):
