@@ -19,18 +19,18 @@ from dynamo_ray.errors import BadRequestError
 
 
 class Fake(NodeChanges):
-    """A cluster with a node on a machine in each of `zones`, whose slots move at once.
+    """A cluster with `each` nodes on a machine in each of `zones`, whose slots move at once.
 
     The machine of n1 is lost. `spare` has the zones of machines without a node.
     """
 
     name = "carts"
 
-    def __init__(self, patch, zones, spare=()) -> None:
+    def __init__(self, patch, zones, spare=(), each=1) -> None:
         machines = [Machine(f"m{i}", zone, "") for i, zone in enumerate([*zones, *spare], 1)]
         members = tuple(
             Member(bytes([i]) * 8, f"n{i}", machine.zone, 1.0, machine.name)
-            for i, machine in enumerate(machines[: len(zones)], 1)
+            for i, machine in enumerate(machines[: len(zones)] * each, 1)
         )
         self.known = placed(Charter(b"c" * 16, "carts", Settings(partitions=64), members), View())
         self.moved = 0
@@ -45,7 +45,7 @@ class Fake(NodeChanges):
 
     def _observe(self, name):
         up = {"state": "up", "data_dir": "/data/n"}
-        states = {one.name: up for one in self.known.ring.members if one.name != "n1"}
+        states = {one.name: up for one in self.known.ring.members if one.machine != "m1"}
         return self.known, Transfers(0, 0, 0, {}), states
 
     def _join(self, name, member, folder, view) -> None:
@@ -55,6 +55,8 @@ class Fake(NodeChanges):
 
     def _publish(self, name, view) -> None:
         moves = self.known.learn(view).under_way
+        lost = {one.node for one in self.known.ring.members if one.machine == "m1"}
+        assert not any({self.known.ring.slots[at], to.receiver} & lost for at, to in moves.items())
         slots = {slot: Slot(one.generation + 1, one.receiver) for slot, one in moves.items()}
         self.known = self.known.learn(View(slots=slots))
         self.moved += len(moves)
@@ -104,3 +106,16 @@ def test_replacement_that_cannot_keep_copies_apart_needs_force(
     assert not cluster.known.view.ends
     cluster.replace_node("n1", force=True)
     assert cluster.known.view.ends
+
+
+def test_other_node_of_the_lost_machine_does_not_count_as_a_place_for_copies(monkeypatch) -> None:
+    with pytest.raises(BadRequestError, match="on one machine"):
+        Fake(monkeypatch, [""] * 3, each=2).replace_node("n1")
+
+
+@pytest.mark.parametrize(("machines", "spare"), [(4, []), (3, [""])])
+def test_both_nodes_of_a_lost_machine_are_replaced(machines, spare, monkeypatch) -> None:
+    cluster = Fake(monkeypatch, [""] * machines, spare, each=2)
+    cluster.replace_node("n1")
+    cluster.replace_node(f"n{machines + 1}")
+    assert cluster.least("machine") == 3

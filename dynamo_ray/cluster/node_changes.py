@@ -19,10 +19,11 @@ from dynamo_ray.cluster import node_plans, upgrading
 from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
+from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
-from dynamo_ray.core.membership.replacement import crowded_by, machine_for_replacement
+from dynamo_ray.core.membership.replacement import machine_for_replacement
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
@@ -219,8 +220,11 @@ def replace(
         return f"{count} partitions of {member.name} are still incomplete" if count else ""
 
     _wait_while(remaining, timeout_s)
-    fleet.publish(name, observe(name)[0].view)  # so that every member knows the current nodes
-    if crowded_by(plan.before, member_of(plan.before, old), member):
+    placement, _, described = observe(name)
+    fleet.publish(name, placement.view)  # so that every member knows the current nodes
+    # Moves to or from a node that is down would not finish. Its own replacement makes them.
+    states = [described.get(one.name, {}).get("state") for one in placement.ring.members]
+    if any(crowding(placement.ring)) and set(states) == {"up"}:
         settle(name, max(0.0, timeout_s - (time.monotonic() - began)), moved, forced)
     return member.name
 

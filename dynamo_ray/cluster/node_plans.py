@@ -14,7 +14,7 @@ from typing import Any
 from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.core.membership.machines import MACHINE, zone_from
 from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
-from dynamo_ray.core.membership.replacement import possible_spread
+from dynamo_ray.core.membership.replacement import crowded_by, possible_spread
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
@@ -100,16 +100,18 @@ def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
             )
         member = replace(new, weight=known.weight)
         change = _validated(lambda: plan(ring, replaced={old: member}))
-        if not forced:
-            _check_spread(change, known)
+        if not forced and crowded_by(ring, known, member):
+            _check_spread(change, known, member, states)
         return change
 
     return planner
 
 
-def _check_spread(change: Plan, old: Member) -> None:
-    rings = change.before, change.after
-    before, after = (possible_spread(ring.members, ring.copies) for ring in rings)
+def _check_spread(change: Plan, old: Member, new: Member, states: States) -> None:
+    # The lost machine may have held further nodes, to which no copy can move.
+    up = [one for one in change.after.members if _is_responsive(states.get(one.name, "down"))]
+    before = possible_spread(change.before.members, change.before.copies)
+    after = possible_spread([*up, new], change.before.copies)
     if after.zones < before.zones:
         shared, where = "in one zone", f"a machine in zone {old.zone!r}"
     elif after.machines < before.machines:

@@ -4,8 +4,7 @@ try:
     import langgraph.checkpoint.base  # noqa: F401
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "dynamo_ray.langgraph needs the package langgraph-checkpoint;"
-        " run: pip install langgraph",
+        "dynamo_ray.langgraph needs the package langgraph-checkpoint; run: pip install langgraph",
         name=error.name,
     ) from error
 

@@ -109,7 +109,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
         exact = self._node.node.exact
         if exact is None or not exact.compactor.is_wanted or self._is_saving:
             return
-        if self.nodes_support(Level.CUTOFFS):
+        if self.nodes_support(Level.CUTOFFS) and self.all_support(Level.CUTOFFS):
             self._is_saving = True
             self._node.spawn(self._save_level(exact.compactor))
 

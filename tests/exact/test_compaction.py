@@ -12,7 +12,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.compaction import Compaction
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.heirs import Heir
-from dynamo_ray.core.messages.exact import CutoffSet, Kind, SetCutoff
+from dynamo_ray.core.messages.exact import CutoffSet, Inherit, Kind, Operate, SetCutoff
 from tests.exact.breaks import around
 from tests.exact.stage import Stage, is_accept
 from tests.exact.world import FAULTS, World
@@ -51,6 +51,12 @@ def compact_now(stage, by: int, without: int) -> None:
     node.owner._proposer.on_promised(stage.nodes[without].owner.acceptor.register(0, b"k").promised)
     away = frozenset({stage.nodes[without].node})
     node.do(node.owner._route_local(node.owner.compactor.begin(0, away)))
+    stage.go(50)
+
+
+def write(stage, key: bytes, kind: Kind, value: bytes) -> None:
+    request = Operate([key], [0], [kind], [value], [None], [0], [stage.new_id()])
+    stage.ask(stage.caller, stage.nodes[0].node, request, lambda *_: None, 1000, 390)
     stage.go(50)
 
 
@@ -179,6 +185,48 @@ def test_returning_owner_is_cleaned_and_the_cutoff_ends(stage) -> None:
     stage.go(LONG_MS)
     assert holders(stage) == [] and cutoffs(stage) == []
     assert all(node.owner.tracked_keys == 0 for node in stage.nodes)
+
+
+def test_heir_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None:
+    for key in (b"m", b"n", b"o"):
+        write(stage, key, Kind.PUT, bytes(6000))
+    stage.holds = lambda source, target, message: isinstance(message, Inherit) and message.after
+    stage.lose_disk(2)
+    stage.go(600)
+    stage.put(0, b"missing from the first page")
+    compact_now(stage, by=0, without=2)
+    assert cutoffs(stage) == [0, 1]
+    stage.release()
+    while not stage.nodes[2].owner.acceptor.voting:
+        stage.go(10)
+    stage.only(0, 2)
+    assert stage.get(2) == b"missing from the first page"
+
+
+def test_cutoff_differs_from_a_ballot_that_its_node_used_before_a_restart(stage) -> None:
+    stage.put(0, b"old")
+    stage.do(0, Kind.DELETE)
+    stage.go(10)
+    stage.only(0, 2)
+    stage.slow_disks = {0}
+    stage.put(0, b"only at n2")
+    stage.only(0, 1)
+    stage.slow_disks = set()
+    stage.lose_power(0)
+    stage.nodes[2].stop(0)
+    stage.go(LONG_MS)
+    stage.nodes[2].start()
+    assert cutoffs(stage) == [0, 1]
+    stage.only(0, 2)
+    assert len({stage.get(by) for by in (2, 0, 2, 0)}) == 1 and stage.judged() == ""
+
+
+def test_owner_whose_disk_fails_is_left_out(stage) -> None:
+    write(stage, b"other", Kind.PUT, b"value")
+    stage.nodes[2].is_disk_bad = True
+    stage.do(0, Kind.DELETE)
+    stage.go(2 * LONG_MS)
+    assert {0, 1}.isdisjoint(holders(stage)) and cutoffs(stage) == [0, 1]
 
 
 def test_clearing_a_cutoff_is_tried_less_and_less(stage, monkeypatch) -> None:

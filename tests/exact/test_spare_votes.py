@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.exact.heirs import PATIENCE_MS
+from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.messages.upkeep import Sealed
+from dynamo_ray.sim.linearizable import NoResult
 from tests.exact.stage import Stage, is_last_page
 
 
@@ -64,7 +65,7 @@ def test_heir_of_a_lost_giver_gets_the_registers_of_the_receiver() -> None:
     assert 1 not in holders(stage)
 
 
-def test_heir_waits_a_while_for_a_node_that_is_down() -> None:
+def test_heir_waits_for_a_node_that_is_down() -> None:
     stage = sealed()
     stage.nodes[1].stop(0)
     stage.release()
@@ -72,19 +73,37 @@ def test_heir_waits_a_while_for_a_node_that_is_down() -> None:
     stage.nodes[0].stop(0)
     stage.replace(1, 2)
     stage.nodes[2].learn(stage.nodes[0].placement.view)
-    stage.go(PATIENCE_MS / 2)
+    stage.go(60_000)
     stage.nodes[0].start()
     stage.go(2000)
     assert stage.get(2) == b"value"
 
 
-def test_node_that_stays_down_does_not_block_an_heir() -> None:
+def test_heir_goes_on_without_a_node_that_is_down_once_it_is_replaced() -> None:
     stage = Stage(1)
     stage.nodes[2].stop(0)
     stage.lose_disk(0)
-    stage.go(PATIENCE_MS + 1000)
+    stage.go(2000)
+    assert isinstance(stage.get(0), NoResult)
+    stage.replace(2, 1, tells=[0])
+    stage.go(2000)
     stage.put(0, b"new")
     assert stage.get(0) == b"new"
+
+
+def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypatch) -> None:
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 1000)
+    stage = sealed()
+    stage.release()
+    stage.nodes[0].stop(0)
+    stage.go(500)
+    stage.do(1, Kind.DELETE)
+    stage.go(4000)
+    assert holders(stage) == [0]
+    stage.damage(1)
+    stage.nodes[0].start()
+    stage.go(3000)
+    assert stage.get(1) is None
 
 
 def test_heir_ignores_the_outdated_registers_of_an_unfinished_move() -> None:

@@ -188,9 +188,8 @@ class Acceptor:
         """Refuse lower ballots for all keys of a partition. Return the rows to log."""
         memory = self.memory(partition)
         self._promised[partition] = max(ballot, self._promised[partition])
-        if ballot <= memory.reserved:
-            return []
-        return [self.store(partition, memory._replace(reserved=ballot))]
+        # Logged even if nothing changes, so that an owner whose disk fails drops out at once.
+        return [self.store(partition, memory._replace(reserved=max(ballot, memory.reserved)))]
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Stop voting in these partitions, because this node may have lost some of its votes there.

@@ -19,6 +19,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Ballots, CutoffSet, ListBallots, SetCutoff
 from dynamo_ray.core.messages.messages import Code, Refused, Reply
 
+NO_NODE_ID = bytes(8)  # below every node's id
 MAX_COMPACTIONS = 8  # at once, of different partitions
 CANNOT_COMPACT = Refused(
     Code.NOT_READY, "this node cannot take part in the partition's compaction now; try again later"
@@ -55,20 +56,29 @@ class Compactor:
         self._ring = ring
         self._running.clear()
 
-    def may_begin(self, partition: int) -> bool:
+    @property
+    def is_busy(self) -> bool:
+        return len(self._running) >= MAX_COMPACTIONS
+
+    def may_begin(self, partition: int, unreachable: frozenset[bytes]) -> bool:
+        if len(self._nodes(partition, unreachable)) <= self._ring.copies // 2:
+            return False
         self._is_asked = True
-        is_free = partition not in self._running and len(self._running) < MAX_COMPACTIONS
+        is_free = partition not in self._running
         return self.is_enabled and is_free and self._acceptor.votes_for(partition)
 
+    def _nodes(self, partition: int, unreachable: frozenset[bytes]) -> list[bytes]:
+        owners = self._ring.owners(partition)
+        return [node for node in owners if node == self._me or node not in unreachable]
+
     def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Any]:
-        acceptor, ring = self._acceptor, self._ring
-        nodes = [one for one in ring.owners(partition) if one == self._me or one not in unreachable]
-        if len(nodes) <= ring.copies // 2:
-            return []
+        acceptor, ring, nodes = self._acceptor, self._ring, self._nodes(partition, unreachable)
         stored = acceptor.registers.maps[partition]
         ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
         self._proposer.on_promised(max([acceptor.memory(partition).cutoff, *ballots]))
         cutoff = self._proposer.next_ballot(acceptor.memory(partition).lines)
+        # Before a restart, this node may have proposed a value under that very ballot.
+        cutoff = cutoff[: -len(self._me)] + NO_NODE_ID
         self._running[partition] = compaction = Compaction(
             self._me,
             acceptor,
@@ -106,7 +116,8 @@ class Compactor:
             return [Reply(to, CANNOT_COMPACT)]
         reply: Any
         if isinstance(request, ListBallots):
-            rows, reply = acceptor.promise_for_all(partition, request.cutoff), self._page(request)
+            rows = [] if request.after else acceptor.promise_for_all(partition, request.cutoff)
+            reply = self._page(request)
         else:
             rows, reply = self._set_cutoff(request), CutoffSet()
         changed = [acceptor.registers.put(rows)] if rows else []

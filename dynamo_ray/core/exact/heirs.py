@@ -5,8 +5,8 @@ overlap with every majority. Those owners first store the new line, so that dela
 lost node no longer count. The heir then logs the registers and starts to vote.
 
 If too many other owners have lost their votes too, the heir waits until an operator accepts the
-data loss, and then merges what remains. With N = 1 there is no other owner, so it merges at once
-what other nodes have kept from a move (spare_votes.py).
+data loss, and then merges what remains. With N = 1 there is no other owner, so it asks all nodes
+what they have kept from a move (spare_votes.py), and needs no operator.
 See the rule one-vote-history in docs/architecture.md.
 """
 
@@ -36,7 +36,6 @@ from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
-PATIENCE_MS = 5000  # how long an heir at N = 1 waits for unreachable nodes
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -55,8 +54,9 @@ class Heir:
         self.registers: dict[bytes, bytes] = {}
         self.memory: PartitionMeta | None = None
         self._with_cutoff: list[tuple[bytes, Inherited, bytes]] = []  # `after`, page and cutoff
+        self._first_cutoffs: dict[bytes, bytes] = {}
 
-    def add_page(self, after: bytes, page: Inherited) -> None:
+    def add_page(self, node: bytes, after: bytes, page: Inherited) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
@@ -68,7 +68,10 @@ class Heir:
         if cutoff:
             self._with_cutoff.append((after, page, cutoff))
         floor = memory.floor.merged(before.floor)
-        self.memory = memory._replace(floor=floor, cutoff=max(cutoff, before.cutoff))
+        # A cutoff holds only for a copy that began after it was set, and that is complete.
+        first = self._first_cutoffs.setdefault(node, cutoff)
+        cutoff = max(first, before.cutoff) if page.last else before.cutoff
+        self.memory = memory._replace(floor=floor, cutoff=cutoff)
 
     def drop_removed(self) -> None:
         """Drop the outdated registers of keys whose tombstones a compaction has removed."""
@@ -93,8 +96,6 @@ class VoteRecovery:
         self._begun: dict[int, bytes] = {}  # partition -> the line that this run began
         self._id = b""
         self._accepts_loss: set[int] = set()
-        self._whole_ms: int | None = None  # when this node last had all votes, or started
-        self._absent: frozenset[bytes] = frozenset()  # the nodes that are no longer waited for
 
     @property
     def needed(self) -> int:
@@ -125,9 +126,6 @@ class VoteRecovery:
         if not self._id:
             return []
         without_votes = self._acceptor.without_votes
-        if not without_votes or self._whole_ms is None:
-            self._whole_ms = now_ms
-        self._absent = unreachable if now_ms - self._whole_ms > PATIENCE_MS else frozenset()
         for partition in self._heirs.keys() - without_votes:
             del self._heirs[partition]
         out: list[Any] = []
@@ -156,7 +154,8 @@ class VoteRecovery:
         if reply.lines or self._acceptor.memory(partition).lines != heir.lines:
             del self._heirs[partition]
             return [self._acceptor.registers.put(with_lines)] if with_lines else []
-        heir.add_page(request.after, reply)
+        if not self._is_outdated_spare(partition, reply):
+            heir.add_page(node, request.after, reply)
         heir.since_ms = now_ms
         if not reply.last:
             heir.after[node] = reply.keys[-1]
@@ -166,6 +165,12 @@ class VoteRecovery:
             return [self._recover_with_loss(partition, heir)]
         is_enough = not self._may_lose(partition) and len(heir.copied) >= self.needed
         return [self._begin_voting(partition, heir)] if is_enough else []
+
+    def _is_outdated_spare(self, partition: int, page: Inherited) -> bool:
+        """True if this node has removed tombstones since a move left the page's registers."""
+        floor = decode_meta(page.memory).floor
+        own = self._acceptor.memory(partition).floor
+        return self._ring.copies == 1 and floor.merged(own) != floor
 
     def _may_lose(self, partition: int) -> bool:
         return self._ring.copies == 1 or partition in self._accepts_loss
@@ -177,9 +182,8 @@ class VoteRecovery:
         return [node for node in nodes if node != self._me]
 
     def _has_all_that_remains(self, partition: int, heir: Heir) -> bool:
-        # Wait for all other owners: one that was unreachable may have what the others lack.
-        excused = self._absent if self._ring.copies == 1 else frozenset()
-        return self._may_lose(partition) and (heir.copied | excused) >= {*self._sources(partition)}
+        # Wait for all of them: one that was unreachable may have what the others lack.
+        return self._may_lose(partition) and heir.copied.issuperset(self._sources(partition))
 
     def on_inherit(self, to: Any, message: Inherit) -> list[PersistVotes | Reply]:
         """Answer an heir's request for a page of this node's registers."""
@@ -247,7 +251,7 @@ class VoteRecovery:
         keys = [key for key in own if key != META_KEY]
         memory = self._acceptor.memory(partition)
         page = Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
-        heir.add_page(b"", page)
+        heir.add_page(self._me, b"", page)
         heir.drop_removed()
         assert heir.memory is not None
         floor, ballot = heir.memory.floor, make_ballot(heir.lines, 0, self._me)

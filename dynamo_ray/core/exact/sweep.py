@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from operator import itemgetter
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -68,6 +69,8 @@ class ExactSweeper:
         self._backoffs: dict[QueueId, tuple[int, int]] = {}  # the end and length of the last pause
         self._compactions: dict[int, tuple[int, int]] = {}
         """For each partition that needs a compaction, the end and length of the pause before it."""
+        self._due: list[int] = []  # those whose pause has ended, the longest overdue last
+        self._survey_ms = 0
         self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
         """The partitions whose registers must still be indexed."""
         self._walking: tuple[int, list[bytes]] = 0, []
@@ -133,23 +136,29 @@ class ExactSweeper:
     def _compact(self, now_ms: int) -> list[Any]:
         """Begin the compactions of partitions that have needed one for a while."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
-        recovered, first = self._recovered(), (now_ms + least_ms, least_ms)
-        self._compactions = {one: before.get(one, first) for one in recovered | self._blocked()}
+        if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
+            self._survey_ms, first = now_ms + least_ms // 8, (now_ms + least_ms, least_ms)
+            partitions = self._blocked().union(filter(self._is_recovered, self._acceptor.cutoffs))
+            self._compactions = {one: before.get(one, first) for one in partitions}
+            pauses = sorted(self._compactions.items(), key=itemgetter(1), reverse=True)
+            self._due = [one for one, (end_ms, _) in pauses if end_ms <= now_ms]
         out: list[Any] = []
-        due = sorted((pause, one) for one, pause in self._compactions.items() if pause[0] <= now_ms)
-        for (_, pause_ms), partition in due:
+        while self._due and not self._compactor.is_busy:
+            partition, away = self._due.pop(), self._unreachable
             has_backlog = self._has_backlog(partition)
-            if (has_backlog or partition in recovered) and self._compactor.may_begin(partition):
+            is_needed = has_backlog or self._is_recovered(partition)
+            if is_needed and self._compactor.may_begin(partition, away):
                 # A cutoff stays for as long as a reachable owner cannot vote, which may be days.
-                pause_ms = least_ms if has_backlog else min(2 * pause_ms, MAX_PAUSES * least_ms)
+                longer_ms = min(2 * self._compactions[partition][1], MAX_PAUSES * least_ms)
+                pause_ms = least_ms if has_backlog else longer_ms
                 self._compactions[partition] = now_ms + pause_ms, pause_ms
-                out += self._compactor.begin(partition, self._unreachable)
+                out += self._compactor.begin(partition, away)
         return out
 
-    def _recovered(self) -> set[int]:
-        """Return the partitions that have a cutoff, although all their owners are reachable."""
-        away, owners = self._unreachable, self._ring.owners
-        return {one for one in self._acceptor.cutoffs if away.isdisjoint(owners(one))}
+    def _is_recovered(self, partition: int) -> bool:
+        """True if the partition has a cutoff, although all its owners are reachable."""
+        has_all = self._unreachable.isdisjoint(self._ring.owners(partition))
+        return has_all and partition in self._acceptor.cutoffs
 
     def _blocked(self) -> set[int]:
         """Return the partitions whose tombstones cannot be removed, or could not the last time."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 
-from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, split_register
+from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
+from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, make_ballot, split_register
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, PUNCTUAL
 from dynamo_ray.core.exact.metadata import SLOT, decode_meta
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -45,4 +46,6 @@ def _is_valid_register(register: bytes) -> bool:
 def _is_valid_meta(memory: bytes) -> bool:
     meta = decode_meta(memory)
     has_lines = bool(meta.lines) and not len(meta.lines) % LINE_BYTES
+    if len(meta.cutoff) not in (0, len(make_ballot(meta.lines, 0, MAX_NODE_ID))):
+        return False
     return has_lines and len(meta.held) in (0, SLOT.size + LINE_BYTES) and meta.to_bytes() == memory
