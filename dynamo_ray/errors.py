@@ -9,6 +9,7 @@ repeating the `put` or `delete` then makes a second, independent write.
 from __future__ import annotations
 
 import re
+import reprlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -133,12 +134,12 @@ class ConditionFailedError(DynamoError):
         expected: int | None = None,
         key: str | bytes | None = None,
     ) -> None:
-        shown = "" if value is None else f": {value[:30]!r}"
+        held = "" if value is None else f": {value[:30]!r}"
         if version and not expected:
-            problem = f"exists already{shown} (version {version}); nothing was changed"
+            problem = f"exists already{held} (version {version}); nothing was changed"
         else:
             held = (
-                f"holds version {version}, not version {expected}{shown}"
+                f"holds version {version}, not version {expected}{held}"
                 if version
                 else "does not exist"
             )
@@ -306,3 +307,15 @@ class BatchError(DynamoError):
         super().__init__(
             f"{text or f'{len(self.failures)} of {total} keys failed'}; first error: {first}"
         )
+
+
+def shown(given: object) -> str:
+    """Return a short one-line `repr` of a wrong argument, however large or deeply nested it is."""
+    try:
+        return " ".join(_SHORT.repr(given).split())
+    except ValueError:  # Python refuses to convert an int of thousands of digits
+        return f"a huge {type(given).__name__}"
+
+
+_SHORT = reprlib.Repr()
+_SHORT.maxlevel, _SHORT.maxstring, _SHORT.maxother = 2, 200, 200

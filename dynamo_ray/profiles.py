@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import mkstemp
 from typing import Any, NamedTuple, TextIO
 
-from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
+from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError, shown
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
@@ -66,10 +66,9 @@ def home() -> Path:
 def check_name(name: str) -> str:
     """Validate and return a cluster or node name. Raises BadRequestError if it is invalid."""
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
-        shown = " ".join(repr(name).split())  # collapse a multi-line repr into one line
         raise BadRequestError(
-            f"{shown} cannot be a name for a cluster or node; use at most 63 letters, digits, '-',"
-            " '_' or '.', and begin with a letter or digit"
+            f"{shown(name)} cannot be a name for a cluster or node; use at most 63 letters,"
+            " digits, '-', '_' or '.', and begin with a letter or digit"
         )
     return name
 

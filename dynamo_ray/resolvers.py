@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
-from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError, shown
 
 
 class Sibling(NamedTuple):
@@ -28,7 +28,7 @@ def resolver_of(given: Any) -> Resolver | None:
         return None
     if not callable(given):
         raise WrongTypeError(
-            f"resolver must be a function, such as dynamo_ray.last_write_wins, not {given!r}"
+            f"resolver must be a function, such as dynamo_ray.last_write_wins, not {shown(given)}"
         )
     return cast(Resolver, given)
 

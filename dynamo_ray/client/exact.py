@@ -46,6 +46,7 @@ from dynamo_ray.errors import (
     OperationTimeoutError,
     OverloadedError,
     UnavailableError,
+    shown,
 )
 
 FORGOTTEN_TRIES = 5
@@ -566,14 +567,14 @@ def condition_of(if_absent: Any, if_version: Any) -> int | None:
 def version_of(name: str, given: Any) -> int:
     version = int_of(f"{name} must be an integer", given)
     if not 0 <= version < INT64_LIMIT:
-        raise BadRequestError(f"{name} must be between 0 and 2^63 - 1, not {version}")
+        raise BadRequestError(f"{name} must be between 0 and 2^63 - 1, not {shown(version)}")
     return version
 
 
 def wait_limit_of(timeout_s: float | None) -> float:
     limit_s = math.inf if timeout_s is None else seconds_of("timeout_s", timeout_s)
     if not limit_s > 0:
-        raise BadRequestError(f"timeout_s must be above 0, or None for no limit, not {timeout_s}")
+        raise BadRequestError(f"timeout_s must be above 0, or None for no limit, not {limit_s:g}")
     return limit_s
 
 
@@ -596,7 +597,9 @@ def renewal_ms_of(ttl_s: float) -> int:
 def amount_bytes(amount: Any) -> bytes:
     number = int_of("the amount must be an integer", amount)
     if not -INT64_LIMIT < number < INT64_LIMIT:
-        raise BadRequestError(f"the amount to add must be above -2^63 and below 2^63, not {number}")
+        raise BadRequestError(
+            f"the amount to add must be above -2^63 and below 2^63, not {shown(number)}"
+        )
     return b"%d" % number
 
 

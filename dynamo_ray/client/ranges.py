@@ -24,6 +24,7 @@ from dynamo_ray.errors import (
     OperationTimeoutError,
     OverloadedError,
     UnavailableError,
+    shown,
 )
 
 T = TypeVar("T")
@@ -64,7 +65,7 @@ class ScanCursor:
     ) -> None:
         self._left = None if limit is None else int_of("limit must be an integer", limit)
         if self._left is not None and self._left < 0:
-            raise BadRequestError(f"limit must be at least 0, not {limit}")
+            raise BadRequestError(f"limit must be at least 0, not {shown(self._left)}")
         self.r = None if r is None else quorum_of("r", r)
         self.timeout_s = None if timeout_s is None else timeout_of(timeout_s)
         self.degraded = False

@@ -7,6 +7,7 @@ from itertools import chain
 from typing import Any
 
 from dynamo_ray import runtime
+from dynamo_ray.client.bounds import bounded, bounded_dict
 from dynamo_ray.client.crdt.contents import checked_fields, checked_items, checked_name, dict_of
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.core.crdt import entries
@@ -84,13 +85,13 @@ class AsyncSharedSet(_AsyncShared):
 
     async def difference_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items of all iterables."""
-        if unwanted := set(chain.from_iterable(iterables)):
+        if unwanted := set(chain.from_iterable(map(bounded, iterables))):
             await self._key.apply(entries.remove_items(unwanted, self._field))
 
     async def intersection_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items that are not in all iterables."""
         if iterables:
-            kept = set.intersection(*map(set, iterables))
+            kept = set.intersection(*map(set, map(bounded, iterables)))
             edit = entries.remove_matching(lambda one: one not in kept, self._field)
             await self._key.apply(edit)
 
@@ -135,7 +136,8 @@ class AsyncSharedDict(_AsyncShared):
         self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **fields: Any
     ) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
-        if checked := checked_fields(dict(other, **fields)):
+        max_bytes = self._key.client.session.settings.limits.value_bytes
+        if checked := checked_fields(bounded_dict(other) | fields, max_bytes):
             await self._key.apply(entries.assign(checked, runtime.wall_ms()))
 
     async def discard(self, *fields: str) -> None:

@@ -21,6 +21,7 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from dynamo_ray.client.blocking_methods import BlockingMethods, wraps_async
+from dynamo_ray.client.bounds import bounded, bounded_dict
 from dynamo_ray.client.crdt.async_types import (
     NO_DEFAULT,
     AsyncSharedDict,
@@ -70,7 +71,8 @@ def _on_snapshot(name: str) -> Callable[..., Any]:
     def method(self: Any, *arguments: Any) -> Any:
         snapshot = self.read()
         others = (one.read() if isinstance(one, type(self)) else one for one in arguments)
-        return getattr(snapshot, name)(*others)
+        is_operator = name.startswith("__")  # these accept only sets and dicts
+        return getattr(snapshot, name)(*(others if is_operator else map(bounded, others)))
 
     method.__name__ = name
     method.__doc__ = f"Read the current contents, and return the result of their `{name}`."
@@ -183,7 +185,7 @@ class SharedSet(_Shared, MutableSet[Any]):
 
 
 def _listed(iterable: Iterable[Any]) -> list[Any]:
-    return list(iter(iterable))  # without `iter`, list would read a shared set's length too
+    return list(bounded(iterable))
 
 
 class SharedDict(_Shared, MutableMapping[str, Any]):
@@ -243,7 +245,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def update(self, other: Any = (), /, **fields: Any) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
-        given = dict(other.read() if isinstance(other, SharedDict) else other, **fields)
+        given = bounded_dict(other.read() if isinstance(other, SharedDict) else other) | fields
         self._call("update", {field: _detached(value) for field, value in given.items()})
 
     @wraps_async(AsyncSharedDict.discard)

@@ -10,13 +10,18 @@ from typing import Any
 
 import msgpack
 
+from dynamo_ray.client.bounds import bounded
 from dynamo_ray.client.crdt.encoding import DAMAGED, decode
 from dynamo_ray.core.crdt.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
 from dynamo_ray.core.crdt.header import is_shared
+from dynamo_ray.core.crdt.names import BLOCK
 from dynamo_ray.core.crdt.value import Entry, Kind
-from dynamo_ray.errors import BadRequestError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, ValueTooLargeError, WrongTypeError
 
 INTEGERS = range(-(2**63), 2**64)
+_NESTED = list, tuple, dict
+_SIZED = list, tuple, dict, str, bytes, bytearray, memoryview, set, frozenset
+TOO_MANY = f"one call can add at most {BLOCK:,} items; use a key per item"
 
 
 def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | bool | None:
@@ -45,7 +50,12 @@ def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
 
 def checked_items(*iterables: Iterable[Any]) -> list[Item]:
     """Return the distinct items of the iterables. Raises BadRequestError if one is invalid."""
-    return list(dict.fromkeys(map(_checked_item, chain.from_iterable(iterables))))
+    items: dict[Item, None] = {}
+    for item in chain.from_iterable(map(bounded, iterables)):
+        items[_checked_item(item)] = None
+        if len(items) > BLOCK:
+            raise BadRequestError(TOO_MANY)
+    return list(items)
 
 
 def _checked_item(item: Any) -> Item:
@@ -81,9 +91,29 @@ def checked_name(name: Any) -> str:
     return _checked_text(name)
 
 
-def checked_fields(given: Mapping[str, Any]) -> dict[str, Field]:
+def checked_fields(given: Mapping[str, Any], max_bytes: int) -> dict[str, Field]:
     """Pack the values to assign to a dict. Raises BadRequestError if one is invalid."""
+    if (size := _least_size(given, max_bytes)) > max_bytes:
+        error = ValueTooLargeError(max_bytes, size)
+        error.args = (
+            f"the fields to assign have more than the limit of {max_bytes:,} bytes; use a key for"
+            " each large value",
+        )
+        raise error
     return {checked_name(name): _packed(name, value) for name, value in given.items()}
+
+
+def _least_size(value: Any, max_bytes: int) -> int:
+    """Return a lower bound of the packed size of `value`, counting no further than `max_bytes`."""
+    # A value that holds the same list many times is far larger when packed than in memory.
+    size, unseen = 0, [value]
+    while unseen and size <= max_bytes:
+        one = unseen.pop()
+        if isinstance(one, _SIZED):
+            size += len(one)
+            if isinstance(one, _NESTED) and size <= max_bytes:
+                unseen += chain(one, one.values()) if isinstance(one, dict) else one
+    return size
 
 
 def _packed(name: str, value: Any) -> Field:
