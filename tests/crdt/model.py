@@ -16,6 +16,7 @@ from dynamo_ray.client.crdt.contents import shared_contents
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.core.crdt.header import fold_notice
 from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.replica.lives import DotAllocator
 from dynamo_ray.core.settings import Settings
@@ -41,6 +42,10 @@ class Put(NamedTuple):
     @property
     def is_reservation(self):
         return len(self.payload) == encoding.BODY_AT
+
+    @property
+    def is_notice(self):
+        return self.payload in map(fold_notice, Kind)
 
 
 @types.coroutine

@@ -71,6 +71,7 @@ class History:
         found = self.copies.get(*nodes)
         call.read, call.state = frozenset().union(*(self.events[n] for n in nodes)), found._state
         seen = {one[1:] for one in (self.begun if self.thins else call.read) if one[0] == "added"}
+        call.change = {one for one in call.change if one[0] == "added"}  # the last read counts
         call.change |= {("may remove", *one) for one in seen if one[0] in call.removes}
         live = additions(call.read, "removed", "may remove")
         call.change |= {("removed", *one) for one in live if one[0] in call.removes}
@@ -78,11 +79,12 @@ class History:
 
     def write(self, call):
         put, (first, second) = call.request, self.rng.sample(NODES, 2)
-        events = set() if put.is_reservation else call.change
+        events = set() if put.is_reservation or put.is_notice else call.change
         events = frozenset(events | call.read if put.is_fold else events)
         result = self.mint(put, events, first, again=False)
         if self.rng.random() < 0.4:
             kind = "reservation" if put.is_reservation else "fold" if put.is_fold else "change"
+            kind = "notice" if put.is_notice else kind
             self.counts[f"{kind} minted twice"] += 1
             if self.rng.random() < 0.5:
                 result = self.mint(put, events, second, again=True)
@@ -173,6 +175,7 @@ def counting(function, name, counts):
 def test_every_copy_shows_what_an_observed_remove_set_says(monkeypatch, seeds):
     counts = run_histories(monkeypatch, range(2 * len(seeds)))
     twice = [f"{kind} minted twice" for kind in ("reservation", "change", "fold")]
+    assert counts["notice minted twice"], counts
     for case in (*twice, "abandoned", "hidden", "pruned", "_forgettable"):
         assert counts[case] >= len(seeds) // 4, counts
 

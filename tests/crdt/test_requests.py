@@ -7,9 +7,12 @@ from functools import wraps
 
 import pytest
 
-from dynamo_ray import OperationTimeoutError, UnavailableError, ValueTooLargeError
+from dynamo_ray import CONCURRENT, OperationTimeoutError, UnavailableError, ValueTooLargeError
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.crdt.encoding import decode
 from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.crdt.header import fold_notice
+from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.settings import settings_from
 from tests.server.loopback import Loopback, run
 
@@ -90,6 +93,79 @@ async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster,
     await asyncio.gather(*(clients[n % 10].shared_set("set").add(n) for n in range(150)))
     await asyncio.gather(*(clients[n % 10].shared_set("set").discard(n) for n in range(50, 150)))
     assert await client.shared_set("set").read() == set(range(50))
+
+
+def slow_folds(monkeypatch, seconds):
+    """Delay the put of each fold. Return the list of how many were under way as each one began."""
+    write_back, running, counts = AsyncClient.write_back, [], []
+
+    async def delayed(*arguments):
+        running.append(None)
+        counts.append(len(running))
+        try:
+            await asyncio.sleep(seconds)
+            return await write_back(*arguments)
+        finally:
+            running.pop()
+
+    monkeypatch.setattr(AsyncClient, "write_back", delayed)
+    return counts
+
+
+async def twenty_writers(cluster, change, each):
+    """Make `20 * each` changes through clients that share no lock, as if in separate processes."""
+
+    async def write(at):
+        client = await cluster.connect()
+        for number in range(at * each, (at + 1) * each):
+            await change(client, number)
+
+    await asyncio.gather(*map(write, range(20)))
+
+
+LARGE = "x" * 2 * policy.SMALL_BYTES
+
+
+@on_cluster()
+async def test_one_of_twenty_adding_clients_folds_a_large_set(cluster, client, monkeypatch):
+    await client.shared_set("set").add(LARGE)
+    folds = slow_folds(monkeypatch, 3)  # long enough for the others to use up the siblings
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 20)
+    assert set(folds) == {1}
+    assert await client.shared_set("set").read() == {LARGE, *range(400)}
+
+
+@on_cluster()
+async def test_one_of_twenty_removing_clients_folds_a_large_set(cluster, client, monkeypatch):
+    await client.shared_set("set").update([LARGE, *range(160)])
+    folds = slow_folds(monkeypatch, 0.1)
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").discard(n), 8)
+    assert set(folds) == {1}
+    assert await client.shared_set("set").read() == {LARGE}
+
+
+@on_cluster()
+async def test_one_of_twenty_assigning_clients_folds_a_large_dict(cluster, client, monkeypatch):
+    await client.shared_dict("dict").update(large=LARGE)
+    folds = slow_folds(monkeypatch, 0.1)
+    await twenty_writers(cluster, lambda one, n: one.shared_dict("dict").update({str(n): n}), 8)
+    assert set(folds) == {1}
+    assert len(await client.shared_dict("dict").read()) == 161
+    # The notices of the clients that did not fold have left no gaps between the names seen.
+    await client.shared_dict("dict", ttl_s=1000).update(folded=True)
+    value = decode((await client.get("dict")).value)
+    assert {len(part.seen) for part in value.parts.values()} == {1}
+
+
+@on_cluster()
+async def test_additions_go_on_after_a_client_died_while_folding(cluster, client):
+    await client.shared_set("set").add(LARGE)
+    await client.put("set", fold_notice(Kind.SET), CONCURRENT)
+    hasty = client.with_options(timeout_s=2).shared_set("set")
+    for number in range(270):
+        await hasty.add(number)
+    assert await hasty.read() == {LARGE, *range(270)}
+    assert len((await client.get("set")).siblings) < policy.FOLD_SIBLINGS
 
 
 @on_cluster()

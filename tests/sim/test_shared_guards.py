@@ -59,7 +59,7 @@ def entries_are_named_by_their_own_put(patch):
 
     async def add(change):
         payload = encoding.encode(addition(change._kind, UNNAMED, change._edit.adds))
-        await change._put(payload, change._reservation.context)
+        await change._put(payload, change._context)
 
     def named(version):
         if version.kind != Kind.VALUE or UNNAMED.writer not in version.payload:

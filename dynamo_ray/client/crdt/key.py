@@ -4,6 +4,8 @@
     removal      get ─► put the names that are removed, or the folded value if that is small
     assignment   put a reservation ─► get ─► put both changes, or the folded value
 
+A change that folds a large value also puts a fold notice and gets again (core/crdt/policy.py).
+
 Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
 the put's own dot. It is therefore harmless if such a put is minted twice.
 """
@@ -11,12 +13,14 @@ the put's own dot. It is therefore harmless if such a put is minted twice.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo_ray import runtime
+from dynamo_ray.client.crdt.contents import TOO_MANY
 from dynamo_ray.client.crdt.encoding import decode, encode
 from dynamo_ray.client.results import CONCURRENT, Found, state_of
 from dynamo_ray.client.time_budget import TimeBudget
@@ -24,10 +28,10 @@ from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.crdt.entries import Edit, names_to_remove, shown_kind
 from dynamo_ray.core.crdt.folding import fold
-from dynamo_ray.core.crdt.header import header
-from dynamo_ray.core.crdt.names import BLOCK, reserved_dot
-from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, merge, removal
-from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
+from dynamo_ray.core.crdt.header import fold_notice, header, is_shared
+from dynamo_ray.core.crdt.names import BLOCK, block_of, reserved_dot
+from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, having_seen, merge, removal
+from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.errors import (
@@ -47,12 +51,8 @@ if TYPE_CHECKING:
 TRIES = 12
 PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
+MAX_POLL_S = 2.0
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
-
-
-class Reservation(NamedTuple):
-    dot: Dot
-    context: bytes
 
 
 class CrdtKey(NamedTuple):
@@ -72,7 +72,7 @@ class CrdtKey(NamedTuple):
     async def apply(self, edit: Edit) -> Collection[Entry]:
         """Make a change in one atomic write, and return the entries that it removed."""
         if len(edit.adds) > BLOCK:
-            raise BadRequestError(f"one call can add at most {BLOCK:,} items; use a key per item")
+            raise BadRequestError(TOO_MANY)
         if not edit.adds and edit.removes is None:
             return ()
         # Checked before the reservation, which would stay behind.
@@ -97,7 +97,11 @@ class _Change:
         self._client, self._key, self._kind, self._ttl_s = target
         self._edit = edit
         self._budget = budget
-        self._reservation: Reservation | None = None
+        self._reserved: Dot | None = None
+        self._context = CONCURRENT  # covers this change's reservation and fold notices
+        self._notices: list[Dot] = []
+        self._volunteers = False  # to fold, although no fold is due
+        self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' folds
         self._lock: UpdateLock | None = None
         self._must_fold = self._ttl_s is not None  # no sibling may expire before the others
 
@@ -105,9 +109,9 @@ class _Change:
         try:
             return await self._with_retries()
         except WrongTypeError:
-            if self._reservation is not None:  # readers of a plain value would see it as a conflict
+            if self._context != CONCURRENT:  # readers of a plain value would see it as a conflict
                 with suppress(DynamoError):
-                    await self._client._delete_unchecked(self._key, self._reservation.context)
+                    await self._client._delete_unchecked(self._key, self._context)
             raise
         finally:
             if self._lock is not None:
@@ -130,10 +134,10 @@ class _Change:
         reads = self._must_fold or self._edit.removes is not None
         if reads:
             await self._take_lock()
-        if self._edit.adds and self._reservation is None:
-            self._reservation = await self._reserve()
+        if self._edit.adds and self._reserved is None:
+            await self._reserve()
         if reads:
-            return await self._read_and_write(self._must_fold)
+            return await self._read_and_write()
         await self._add()
         return ()
 
@@ -142,48 +146,81 @@ class _Change:
         if self._lock is None:
             self._lock = await self._client._lock(self._key, self._budget)
 
-    async def _reserve(self) -> Reservation:
+    async def _reserve(self) -> None:
         for _ in range(TRIES):
             try:
                 context = await self._put(header(self._kind), CONCURRENT)
             except OperationTimeoutError as error:  # a reservation alone changes nothing
                 raise OperationTimeoutError(error.required, error.received, False) from None
-            if (dot := reserved_dot(decode_state(context[CLOCK_AT:]).clock)) is not None:
-                return Reservation(dot, context)
+            if (dot := reserved_dot(_clock_of(context))) is not None:
+                self._reserved, self._context = dot, context
+                return
         raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")
 
     async def _add(self) -> None:
-        assert self._reservation is not None
-        dot, context = self._reservation
+        assert self._reserved is not None
         unknown = None
-        if policy.is_fold_due(dot):
+        if self._volunteers or policy.is_fold_due(self._reserved):
             # An addition must not depend on a read, so it goes on if the fold fails.
             try:
                 await self._take_lock()
-                await self._read_and_write(must_fold=True)
-                return
+                found, may_fold = await self._claim_fold(await self._get())
+                if may_fold:
+                    await self._write(found, should_fold=True, must_fold=True)
+                    return
             except OperationTimeoutError as error:
                 unknown = error if error.maybe_applied else None
             except (UnavailableError, OverloadedError, TooLargeError):
                 pass
         try:
-            await self._put(encode(addition(self._kind, dot, self._edit.adds)), context)
+            await self._put(encode(self._own_part()), self._context)
         except DynamoError as error:
             raise unknown or error from None  # rule known-outcomes
 
-    async def _read_and_write(self, must_fold: bool) -> Collection[Entry]:
+    def _own_part(self) -> Value:
+        """Return the additions, with the notices as seen: unseen dots would leave gaps."""
+        seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
+        if self._reserved is None:
+            return seen
+        return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
+
+    async def _claim_fold(self, found: Found) -> tuple[Found, bool]:
+        """Return the latest read, and False if this change should leave the fold to another."""
+        state = state_of(found)
+        if not policy.needs_notice(state) or not all(map(is_shared, found.values)):
+            return found, True
+        if policy.folder_of(state) is not None:
+            return found, False
+        try:
+            context = await self._put(fold_notice(self._kind), self._context)
+        except OperationTimeoutError:  # a notice alone changes nothing
+            return found, False
+        notice = reserved_dot(_clock_of(context), _clock_of(self._context))
+        self._context = context
+        if notice is None:
+            return found, False
+        self._notices.append(notice)
+        try:
+            found = await self._get()
+        except (OperationTimeoutError, UnavailableError, OverloadedError):
+            return found, False
+        return found, policy.folder_of(state_of(found)) == notice
+
+    async def _read_and_write(self) -> Collection[Entry]:
         found = await self._get()
+        should_fold = self._must_fold or policy.should_fold(state_of(found))
+        if should_fold and not self._must_fold:
+            found, should_fold = await self._claim_fold(found)
+        return await self._write(found, should_fold, self._must_fold)
+
+    async def _write(self, found: Found, should_fold: bool, must_fold: bool) -> Collection[Entry]:
         state = state_of(found)
         siblings = {payload: decode(payload) for payload in found.values}
         folded = _checked(fold(self._kind, state, siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
         removed = [entry for name, entry in names.items() if folded.holds(name)]
-        change, context = removal(self._kind, names), CONCURRENT
-        should_fold = must_fold or policy.should_fold(state)
-        if self._reservation is not None:
-            dot, context = self._reservation
-            change = merge([change, addition(self._kind, dot, self._edit.adds)])
-        elif not names and not (siblings and should_fold):
+        change = merge([removal(self._kind, names), self._own_part()])
+        if not change.parts and not (siblings and should_fold):
             # A fold is written even if nothing matches: an earlier attempt of this removal may have
             # replaced the value at fewer than W nodes.
             return ()
@@ -196,24 +233,54 @@ class _Change:
                 if must_fold:
                     raise
         if change.parts:
-            await self._put(encode(change), context)
+            await self._put(encode(change), self._context)
         return removed
 
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
         """Prepare the next attempt after a put was refused for the number or size of siblings."""
+        reads = self._must_fold or self._edit.removes is not None
+        if not reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
+            self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
+            await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
+            return
         await self._take_lock()
         if tries > 1:
-            with self._budget.step():
-                await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
-        if self._reservation is not None or not self._edit.adds:
-            self._must_fold = True
+            await self._sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
+        if (found := await self._await_fold()) is None:
             return
-        found = await self._get()
         state = state_of(found)
+        if self._reserved is not None or not self._edit.adds:
+            self._must_fold = True
         # If the key is not crowded, another call has probably just folded it. But the limit also
         # counts bytes that a read does not show, so fold anyway if the refusals go on.
-        if policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
+        elif policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
             await self._replace(found, fold(self._kind, state, decode))
+
+    async def _await_fold(self) -> Found | None:
+        """Give another client time to fold the value. Return the last read if none has."""
+        found = await self._get()
+        state = state_of(found)
+        folder = policy.folder_of(state)
+        if folder in self._notices or not (folder or policy.needs_notice(state)):
+            return found
+        patience_s = policy.patience_s(state, runtime.wall_ms(), runtime.rng().random())
+        left_s = min(patience_s, self._patience_s)
+        pause_s = MAX_PAUSE_S
+        while left_s > 0:
+            began = runtime.monotonic()
+            await self._sleep(min(left_s, pause_s))
+            found = await self._get()
+            took_s = max(pause_s, runtime.monotonic() - began)
+            left_s, self._patience_s = left_s - took_s, self._patience_s - took_s
+            later = state_of(found)
+            if policy.folder_of(later) != folder or len(later.versions) < len(state.versions):
+                return None
+            pause_s = min(2 * pause_s, MAX_POLL_S)
+        return found
+
+    async def _sleep(self, seconds: float) -> None:
+        with self._budget.step():
+            await asyncio.sleep(seconds)
 
     async def _get(self) -> Found:
         with self._budget.step() as left_s:
@@ -230,6 +297,10 @@ class _Change:
         payload = encode(whole)
         with _explaining_size():
             await self._client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+
+
+def _clock_of(context: bytes) -> Clock:
+    return EMPTY if context == CONCURRENT else decode_state(context[CLOCK_AT:]).clock
 
 
 def _checked(value: Value, kind: Kind) -> Value:

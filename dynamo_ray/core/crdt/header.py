@@ -2,7 +2,7 @@
 
     MAGIC (9 bytes) · u8 format = 1 · u8 kind · body (client/crdt/encoding.py)
 
-A reservation is a header without a body.
+A reservation is a header without a body. A fold notice (policy.py) is an empty value.
 """
 
 from __future__ import annotations
@@ -20,12 +20,22 @@ def header(kind: Kind) -> bytes:
     return MAGIC + bytes((FORMAT, kind))
 
 
+def fold_notice(kind: Kind) -> bytes:
+    # msgpack's long form of an empty array, which the encoder of values never writes
+    return header(kind) + b"\xdc\x00\x00"
+
+
+_NOTICES = frozenset(map(fold_notice, Kind))
 _RESERVATIONS = frozenset(map(header, Kind))
 _HIDDEN_RESERVATIONS = frozenset(map(value_hash, _RESERVATIONS))
 
 
 def is_shared(payload: bytes) -> bool:
     return payload.startswith(MAGIC)
+
+
+def is_fold_notice(version: Version) -> bool:
+    return len(version.payload) <= 2 * BODY_AT and version.payload in _NOTICES
 
 
 def is_reservation(version: Version) -> bool:

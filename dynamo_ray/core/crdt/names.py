@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain
 
-from dynamo_ray.core.versions.clock import Clock, Dot
+from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot
 from dynamo_ray.core.versions.repeats import is_mark
 
 BLOCK = 1 << 20
@@ -41,11 +41,12 @@ def union(*several: Iterable[Span]) -> Spans:
     return tuple(joined)
 
 
-def reserved_dot(written: Clock) -> Dot | None:
+def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
     """Return the dot of a reservation, given the clock that its put returned.
 
-    The put had the empty context, so every dot in that clock is its own. There is none if a node
-    recognised a retry of the put by its mark alone.
+    Every dot in that clock is the put's own, unless it is in the put's `context`. There is none if
+    a node recognised a retry of the put by its mark alone.
     """
     dots = [*written.beyond, *map(Dot._make, written.vector.items())]
-    return max((dot for dot in dots if not is_mark(dot.writer)), default=None)
+    own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))
+    return max(own, default=None)

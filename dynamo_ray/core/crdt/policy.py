@@ -2,10 +2,15 @@
 
 Both ways give the same contents. A small sibling is cheap to write, but each makes reads and later
 puts of the key a little slower, and a key can have only `limits.siblings` of them.
+
+Concurrent folds each leave a copy of the whole value. So a client that wants to fold a large value
+first writes a *fold notice* and reads again, and only the writer of the earliest notice folds.
+Notices save work, but nothing depends on them: any number of folds may run at once.
 """
 
 from __future__ import annotations
 
+from dynamo_ray.core.crdt.header import is_fold_notice
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State
 
@@ -15,6 +20,12 @@ from dynamo_ray.core.versions.version import State
 FOLD_PERIOD = 61
 FOLD_SIBLINGS = 64
 SMALL_BYTES = 4096
+# Additions fill the default number of siblings only while a fold is under way. So one that is
+# refused first tries again after these pauses, which is much cheaper than a read.
+RETRY_PAUSES_S = 0.1, 0.2, 0.4, 0.8
+VOLUNTEERS = 1 / 8  # the share of such additions that then fold what came during that fold
+NOTICE_S = 10.0  # after this long, the writer of a fold notice is taken for dead
+STAGGER_S = 2.0  # the longest random wait before a fold for whose notice there is no room
 
 
 def is_fold_due(reserved: Dot) -> bool:
@@ -28,6 +39,39 @@ def should_fold(state: State) -> bool:
     if len(versions) >= FOLD_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
     return size_of(state) <= SMALL_BYTES
+
+
+def needs_notice(state: State) -> bool:
+    """Return whether a fold of `state` is costly, and can be left to another client."""
+    versions = state.versions
+    is_large = any(len(version.payload) > SMALL_BYTES for version in versions)
+    return is_large and not any(version.expiry_ms for version in versions)
+
+
+def folder_of(state: State) -> Dot | None:
+    """Return the dot of the notice whose writer is folding `state`, if there is one."""
+    now_ms = max((version.wall_ms for version in state.versions), default=0)
+    notices = [(one.wall_ms, one.dot) for one in state.versions if is_fold_notice(one)]
+    recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
+    return min(recent)[1] if recent else None
+
+
+def retry_pause_s(refusals: int, most_siblings: int) -> float:
+    """Return the longest pause before a refused addition is repeated, or 0 if it should read."""
+    is_usual = most_siblings >= 2 * FOLD_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
+    return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
+
+
+def patience_s(state: State, wall_ms: int, chance: float) -> float:
+    """Return how long a change that was refused should wait for another client to fold `state`.
+
+    `chance` is a random number from 0 to 1, so that the first client to give up folds for all.
+    """
+    folder = folder_of(state)
+    ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == folder]
+    left_s = min(NOTICE_S, max(0.0, NOTICE_S - ages_s[0])) if ages_s else 0.0
+    has_rivals = len(state.versions) >= FOLD_SIBLINGS and needs_notice(state)
+    return left_s + (chance * STAGGER_S if has_rivals else 0.0)
 
 
 def is_crowded(state: State, most_siblings: int, most_bytes: int) -> bool:
