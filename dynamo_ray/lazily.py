@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+# The fork hooks of this module and of `logging`, which it imports, take locks that an import may
+# need. Hooks that were registered later run earlier, so theirs must be registered first.
+import concurrent.futures.thread  # noqa: F401
 import importlib
+import os
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
+
+# The packages whose modules a client or a codec may import at any time.
+PACKAGES = frozenset({"dynamo_ray", "msgpack", "pyarrow", "cloudpickle", "encodings"})
+IMPORT_S = 30.0
 
 
 def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[str], Any]:
@@ -23,3 +33,20 @@ def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[st
         return found
 
     return get
+
+
+def _finish_imports() -> None:
+    """Wait for the imports that other threads have begun, whose locks a child could never get."""
+    deadline = time.monotonic() + IMPORT_S
+    while _is_another_thread_importing() and time.monotonic() < deadline:
+        time.sleep(0.005)
+
+
+def _is_another_thread_importing() -> bool:
+    # `sys.modules` would not do, because a module is locked before it appears there.
+    locks = getattr(sys.modules["importlib._bootstrap"], "_module_locks", {}).copy()
+    ours = (lock() for name, lock in locks.items() if name.partition(".")[0] in PACKAGES)
+    return any(getattr(lock, "owner", None) not in (None, threading.get_ident()) for lock in ours)
+
+
+os.register_at_fork(before=_finish_imports)

@@ -6,6 +6,7 @@ Servers, connections and the asynchronous client use this module instead of `tim
 
 from __future__ import annotations
 
+import _socket  # unlike `socket`, not patched by gevent
 import asyncio
 import os
 import socket
@@ -16,6 +17,7 @@ from concurrent.futures import Future
 from random import Random
 from typing import Any, NoReturn, TypeVar
 
+from dynamo_ray import forks, green
 from dynamo_ray.worker_thread import WorkerThread
 
 T = TypeVar("T")
@@ -31,6 +33,7 @@ Answer = Future
 Executor = WorkerThread
 
 _random = Random()
+forks.on_fork(_random.seed)  # or all workers of a server would choose and back off alike
 
 
 def wall_ms() -> int:
@@ -65,7 +68,7 @@ def end_process(why: str) -> NoReturn:
 async def _addresses(host: str, port: int) -> list[Any]:
     # Parse numeric addresses directly: a DNS lookup needs a thread, which can be slow to start.
     try:
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return _socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)
     except socket.gaierror:
         loop = asyncio.get_running_loop()
         return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -76,7 +79,7 @@ async def connect(host: str, port: int) -> socket.socket:
     problem = OSError(f"the host name {host!r} resolves to no IP address; check its spelling")
     for *kind, _, address in await _addresses(host, port):
         try:
-            one = socket.socket(*kind)
+            one: socket.socket = green.original(socket, "socket")(*kind)
         except OSError as error:  # for instance, this system has no IPv6
             problem = error
             continue

@@ -45,11 +45,12 @@ class WorkerThread:
 
 
 def _work(jobs: SimpleQueue[Job | None]) -> None:
-    while _run(jobs.get()):
+    while run_job(jobs.get()):
         pass
 
 
-def _run(job: Job | None) -> bool:
+def run_job(job: Job | None) -> bool:
+    """Make the job's call, and pass the outcome to its future. Return False if there is no job."""
     # A function of its own, so that the waiting thread keeps no reference to the last call.
     if job is None:
         return False

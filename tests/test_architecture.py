@@ -45,9 +45,10 @@ LAYERS["core.first_seen"] = LAYERS["core.coordination"]
 LAYERS["core.redis"] = {"core.client", "core.exact"} | LAYERS["core.exact"]
 LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
-LAYERS["worker_thread"] = set()
-LAYERS["runtime"] = {"worker_thread"}
-BASE = {*LAYERS, "errors"} - {"runtime", "worker_thread"}
+SYSTEM = {"worker_thread", "forks", "green"}
+LAYERS |= {name: set() for name in SYSTEM}
+LAYERS["runtime"] = SYSTEM
+BASE = {*LAYERS, "errors"} - {"runtime", *SYSTEM}
 LAYERS |= {
     "errors": BASE - {"errors"},
     "lazily": set(),
@@ -57,19 +58,19 @@ LAYERS |= {
     "profiles": BASE,
     "restarts": {"profiles"} | BASE,
     "native": BASE,
-    "wire": {"native", "runtime"} | BASE,
+    "wire": {"native", "runtime", "green"} | BASE,
     "storage": {"native"} | BASE,
     "redis": {"wire", "runtime"} | BASE,
     "server": {"native", "wire", "redis", "storage", "runtime"} | BASE,
-    "actors": {"server", "wire", "storage", "profiles", "restarts"} | BASE,
-    "client": {"native", "wire", "resolvers", "lazily", "runtime"} | BASE,
+    "actors": {"server", "wire", "storage", "profiles", "restarts", "green"} | BASE,
+    "client": {"native", "wire", "resolvers", "lazily", "runtime"} | SYSTEM | BASE,
     "langgraph": {"client", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "sim": {"virtual", "server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "admin": {"client", "wire", "storage", "runtime"} | BASE,
     "watch": {"admin", "client", "wire", "profiles", "restarts"} | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
-    | {"resolvers", "lazily"}
+    | {"resolvers", "lazily", "green"}
     | BASE,
     "dynamo_ray": {"admin", "client", "cluster", "codecs", "resolvers", "lazily", "moved"} | BASE,
     "cli": {"dynamo_ray", "admin", "client", "cluster", "profiles", "restarts", "codecs"}

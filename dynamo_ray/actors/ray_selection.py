@@ -8,9 +8,13 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles import LOCAL_ADDRESS, is_kept, load_profile, missing, mount_missing
+
+FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC
+RAY_THREAD = "worker.io"  # every driver and worker of Ray has a thread of this name
 
 
 class _Forked:
@@ -21,16 +25,17 @@ class _Forked:
 
     address = ""
     at_fork = ""
+    examined_in = 0  # the id of the process whose connection to Ray has been examined
 
 
 def is_connected() -> bool:
     ray = sys.modules.get("ray")
-    return bool(not _Forked.address and ray is not None and ray.is_initialized())
+    return bool(not _inherited_address() and ray is not None and ray.is_initialized())
 
 
 def parents_ray() -> str:
     """Return the Ray address that this process's parent was connected to at the fork, or ""."""
-    if not _Forked.address:
+    if not _inherited_address():
         return ""
     from dynamo_ray.actors.local_ray import reachable
 
@@ -39,18 +44,50 @@ def parents_ray() -> str:
 
 def check_fork() -> None:
     """Raise ClusterNotFoundError if this process was forked from one connected to Ray."""
-    if _Forked.address:
+    if _inherited_address():
         raise ClusterNotFoundError(
             "this process cannot use Ray, because it was forked from a process that is connected"
             " to Ray; start it with multiprocessing.get_context('spawn') instead"
         )
 
 
+def _inherited_address() -> str:
+    # The hooks below miss a fork before the import of this module, and a fork by uWSGI.
+    if not _Forked.address and _Forked.examined_in != os.getpid():
+        worker = getattr(sys.modules.get("ray._private.worker"), "global_worker", None)
+        if worker is not None and worker.connected:
+            if _has_lost_ray_threads():
+                _Forked.address = _ray_address()
+            _Forked.examined_in = os.getpid()
+    return _Forked.address
+
+
+def _has_lost_ray_threads() -> bool:
+    """Return whether Linux shows that this process is a fork in which Ray's threads do not run."""
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+        threads = list(Path("/proc/self/task").iterdir())
+    except OSError:
+        return False
+    return bool(flags & FORKED_WITHOUT_EXEC) and RAY_THREAD not in map(_name_of, threads)
+
+
+def _name_of(thread: Path) -> str:
+    try:
+        return (thread / "comm").read_text(errors="replace").strip()
+    except OSError:  # it has ended
+        return ""
+
+
+def _ray_address() -> str:
+    return str(sys.modules["ray"].get_runtime_context().gcs_address)
+
+
 def _before_fork() -> None:
     _Forked.at_fork = ""
     with suppress(AttributeError):  # Ray is still being imported
         if is_connected():
-            _Forked.at_fork = str(sys.modules["ray"].get_runtime_context().gcs_address)
+            _Forked.at_fork = _ray_address()
 
 
 def _after_fork() -> None:

@@ -24,11 +24,11 @@ from dynamo_ray.client.rows import (
     Key,
     Row,
     check_change,
+    closing_s_of,
     key_bytes,
     keys_bytes,
     put_columns,
     put_row,
-    seconds_of,
     timeout_of,
     ttl_ms_of,
     valid_keys,
@@ -507,7 +507,7 @@ class AsyncClient:
 
         Connections that other clients share stay open.
         """
-        wait_s = seconds_of("wait_s", wait_s)
+        wait_s = closing_s_of(wait_s)
         if not self._in_flight.closed:
             self._check_loop()
             self._in_flight.closed = True

@@ -9,13 +9,14 @@ import asyncio
 import atexit
 import os
 import threading
-import time
-from collections.abc import Callable, Coroutine, Iterable
-from queue import Empty, SimpleQueue
+from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn, Protocol
 
 import uvloop
 
+from dynamo_ray import forks, green
 from dynamo_ray.errors import ClosedError
 from dynamo_ray.wire.event_loop import new_event_loop
 
@@ -28,16 +29,16 @@ CLOSING_S = 0.01  # time for connections to finish closing
 THREAD = "dynamo_ray-client"
 CLOSED = "the client is closed; connect again"
 INTERRUPTED = "the client was closed during the call; the operation may have been applied"
+FORKED = (
+    "the process was forked during the call, which goes on only in the parent; the operation may"
+    " have been applied"
+)
 OWN_THREAD = (
     "a synchronous client cannot be called from dynamo_ray's background thread, for example in a"
     " trace callback; make the call from another thread"
 )
 
 Resume = Callable[[asyncio.Future[Any]], Coroutine[Any, Any, Any]]
-
-# A forked child keeps its parent's loops here. It must not use or even free them, because the two
-# processes share their selectors.
-_INHERITED: list[Any] = []
 
 
 class User(Protocol):
@@ -57,7 +58,7 @@ class Call:
         self.user = user
         self.task: asyncio.Task[Any] | None = None  # None until the coroutine is started
         self._work = work
-        self._ended: SimpleQueue[bool] = SimpleQueue()
+        self._ended = green.Completion()
 
     def begin(self, calls: set[Call]) -> None:
         if self.user is not None and self.user.is_closed:
@@ -71,7 +72,7 @@ class Call:
                 if self.user is not None and not calls:
                     self.user.on_idle()
             finally:
-                self._ended.put(True)
+                self._ended.set()
 
         self.task = asyncio.get_running_loop().create_task(self._work)
         self.task.add_done_callback(end)
@@ -79,7 +80,7 @@ class Call:
     def refuse(self) -> None:
         if self.task is None:
             self._work.close()
-        self._ended.put(False)
+        self._ended.set()
 
     def cancel(self) -> None:
         """Cancel the task, because its caller has stopped waiting. Runs in the event loop."""
@@ -88,11 +89,7 @@ class Call:
             self.task.cancel()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        try:
-            self._ended.get(timeout=timeout_s)
-        except Empty:
-            return False
-        return True
+        return self._ended.wait(timeout_s)
 
     def result(self) -> Any:
         """Return the coroutine's result. Raises its error, or ClosedError if it was cancelled."""
@@ -119,13 +116,18 @@ class BackgroundLoop:
         self._is_stopped = False
         self._process = process
         self._calls: set[Call] = set()
-        self.thread = threading.Thread(target=self._run, name=THREAD, daemon=True)
+        self.thread = green.RealThread(self._run, THREAD)
         process.loops.add(self)
         self.thread.start()
 
     @property
     def in_own_thread(self) -> bool:
-        return threading.current_thread() is self.thread
+        return self.thread.is_current
+
+    @property
+    def may_lend(self) -> bool:
+        """Whether callers may use a connection themselves, which blocks their real thread."""
+        return not green.is_patched()
 
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
         """Run a coroutine in the background event loop, and block until it returns a result.
@@ -136,11 +138,19 @@ class BackgroundLoop:
 
     def result_of(self, call: Call) -> Any:
         try:
-            call.wait()
+            has_ended = call.wait()
         except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
             self.soon(call.cancel)
             raise
+        if not has_ended:
+            raise ClosedError(FORKED)
         return call.result()
+
+    def finish(self, work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
+        """Run a coroutine that closes a client. If that ends the loop, wait for its thread."""
+        closing = self.begin(work)
+        if not self.in_own_thread and closing.wait(timeout_s):
+            self.join()
 
     def begin(self, work: Coroutine[Any, Any, Any], user: User | None = None) -> Call:
         call = Call(work, user)
@@ -216,6 +226,56 @@ class BackgroundLoop:
         self._process.loops.discard(self)
 
 
+class _PausingLoop(BackgroundLoop):
+    """A loop that runs only during calls, for a process that forks without Python's hooks.
+
+    After such a fork, the child hangs if another thread held the GIL or was waiting for it.
+    """
+
+    def __init__(self, process: _Process, coordinates: bool) -> None:
+        self._callers: set[object] = set()
+        self._pending: SimpleQueue[None] = SimpleQueue()  # an item for each callback of `soon`
+        super().__init__(process, coordinates)
+
+    @property
+    def may_lend(self) -> bool:
+        return super().may_lend and not forks.may_fork_without_hooks()
+
+    def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
+        with self._running():
+            return super().run(work, user)
+
+    def finish(self, work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
+        with self._running():
+            super().finish(work, timeout_s)
+
+    def soon(self, act: Callable[..., Any], *args: Any) -> bool:
+        self._pending.put(None)
+        return super().soon(self._act, act, args)
+
+    def _act(self, act: Callable[..., Any], args: tuple[Any, ...]) -> None:
+        self._pending.get()
+        act(*args)
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        self._callers.add(caller := object())
+        try:
+            yield
+        finally:
+            self._callers.discard(caller)
+            # Without a master process, this process becomes the first worker.
+            if forks.may_fork_without_hooks() and not self.is_ending:
+                paused = green.Completion()
+                if self.soon(self._pause, paused) and not self.in_own_thread:
+                    paused.wait(SHUTDOWN_S)
+
+    def _pause(self, paused: green.Completion) -> None:
+        paused.set()
+        if not self._callers and not self._calls and not self.is_ending:
+            self._pending.put(self._pending.get())
+
+
 class _Process:
     def __init__(self) -> None:
         self.shared: dict[bool, BackgroundLoop] = {}  # by whether it runs coordinators
@@ -223,15 +283,21 @@ class _Process:
         self.is_ending = False
 
 
-_state = _Process()
+_states: forks.PerProcess[_Process] = forks.PerProcess()  # a forked child has none of the threads
+
+
+def _here() -> _Process:
+    pid = os.getpid()
+    return _states.get(pid) or _states.setdefault(pid, _Process())
 
 
 def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
     while True:
-        here = _state
+        here = _here()
         background = here.shared.get(coordinates)
         if background is None:
-            created = BackgroundLoop(here, coordinates)
+            kind = _PausingLoop if forks.may_fork_without_hooks() else BackgroundLoop
+            created = kind(here, coordinates)
             background = here.shared.setdefault(coordinates, created)
             if background is not created:  # another thread or a signal handler was faster
                 created.end()
@@ -241,7 +307,7 @@ def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
         background.users.discard(user)
         if here.is_ending:
             raise closed_error("cannot open a client because the program is exiting")
-        time.sleep(0)  # let the stopping loop remove itself from `shared`
+        green.sleep(0)  # let the stopping loop remove itself from `shared`
 
 
 def detach_call() -> None:
@@ -249,7 +315,7 @@ def detach_call() -> None:
 
     It then neither keeps other threads off the fast path, nor delays the closing of its client.
     """
-    for background in tuple(_state.loops):
+    for background in tuple(_here().loops):
         if background.in_own_thread:
             background.detach(asyncio.current_task())
 
@@ -257,7 +323,7 @@ def detach_call() -> None:
 def is_exiting() -> bool:
     """Return whether the program is exiting, which makes the background event loop unusable."""
     # Calls then run in a temporary loop. Daemon threads get False, because they must block instead.
-    return _state.is_ending and not threading.current_thread().daemon
+    return _here().is_ending and not threading.current_thread().daemon
 
 
 def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
@@ -271,7 +337,7 @@ def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 def closed_error(text: str) -> ClosedError:
     # While the program exits, a daemon thread blocks forever instead of getting an error.
-    if _state.is_ending and threading.current_thread().daemon:
+    if _here().is_ending and threading.current_thread().daemon:
         _block_forever()
     return ClosedError(text)
 
@@ -282,16 +348,9 @@ def _block_forever() -> NoReturn:
 
 
 def _at_exit() -> None:
-    _state.is_ending = True
-    for background in tuple(_state.loops):
+    _here().is_ending = True
+    for background in tuple(_here().loops):
         background.end()
-
-
-def _after_fork() -> None:
-    # The child has none of the parent's threads. Keep the parent's loops from being freed.
-    global _state
-    _INHERITED.append(_state)
-    _state = _Process()
 
 
 async def _end(users: Iterable[User]) -> None:
@@ -306,4 +365,3 @@ async def _end(users: Iterable[User]) -> None:
 
 
 atexit.register(_at_exit)
-os.register_at_fork(after_in_child=_after_fork)

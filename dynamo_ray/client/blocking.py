@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, Unpack, overload
 
-from dynamo_ray import runtime
+from dynamo_ray import forks, runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.background import (
     CLOSED,
@@ -27,7 +27,7 @@ from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, Shared
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, value_to_update
-from dynamo_ray.client.rows import Key, items_of, quorum_of, read_keys, seconds_of, timeout_of
+from dynamo_ray.client.rows import Key, closing_s_of, items_of, quorum_of, read_keys, timeout_of
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import check_trace
@@ -83,9 +83,7 @@ class _InnerClient:
             self._opening = None
 
     def close(self, wait_s: float) -> None:
-        closing = self.background.begin(self._close(wait_s))
-        if not self.background.in_own_thread and closing.wait(wait_s + SHUTDOWN_S):
-            self.background.join()
+        self.background.finish(self._close(wait_s), wait_s + SHUTDOWN_S)
 
     def close_soon(self) -> None:
         """Start closing the client without waiting. Safe to call from any thread at any time."""
@@ -96,7 +94,7 @@ class _InnerClient:
             self.client.session.close()
 
     def on_idle(self) -> None:
-        if self.direct is not None:
+        if self.direct is not None and self.background.may_lend:
             self.direct.requests.lend()
 
     async def _close(self, wait_s: float) -> None:
@@ -118,7 +116,7 @@ class _InnerClient:
 class _Shared:
     # Shared by a Client and its `with_options` copies; closed once all are garbage collected.
     def __init__(self) -> None:
-        self.held: dict[int, _InnerClient] = {}  # by process id: a forked child needs its own
+        self.held: forks.PerProcess[_InnerClient] = forks.PerProcess()
         self.is_closed = False
         weakref.finalize(self, _abandon, self.held).atexit = False
 
@@ -304,7 +302,7 @@ class Client(BlockingMethods):
 
     def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the connections."""
-        wait_s = seconds_of("wait_s", wait_s)
+        wait_s = closing_s_of(wait_s)
         self._shared.is_closed = True
         inner = self._shared.held.pop(os.getpid(), None)
         if inner is not None and not is_exiting():

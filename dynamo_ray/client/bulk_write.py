@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
-from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from dynamo_ray import runtime
+from dynamo_ray import green, runtime
+from dynamo_ray.worker_thread import run_job
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
@@ -135,17 +136,9 @@ async def in_daemon_thread(work: Callable[[], T]) -> T:
     """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
     if not threading.main_thread().is_alive():  # no new threads can start during program exit
         return work()
-    result: Future[T] = Future()
-    result.set_running_or_notify_cancel()  # prevents cancellation
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except BaseException as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="dynamo_ray-read", daemon=True).start()
-    return await asyncio.wrap_future(result)
+    result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()
+    return await result
 
 
 class _StuckError(Exception):

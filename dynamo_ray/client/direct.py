@@ -7,8 +7,8 @@ loop continues the same request on the same connection (single_requests.py, nati
 from __future__ import annotations
 
 import asyncio
+from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
 from collections.abc import Set
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.batching import BatchOptions

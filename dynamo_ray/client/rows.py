@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -14,11 +13,12 @@ from struct import Struct
 from types import NoneType
 from typing import Any, TypeVar
 
-from dynamo_ray import runtime
+from dynamo_ray import forks, runtime
+from dynamo_ray.client.bounds import bounded, bounded_dict, bounded_items
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.core.versions.repeats import TIME_BYTES
-from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError, shown
 from dynamo_ray.native import module
 
 T = TypeVar("T")
@@ -37,6 +37,7 @@ KEYS_PER_BATCH = 1000
 # A member handles a message of this size in two or three milliseconds.
 BYTES_PER_REQUEST = 1024 * 1024
 PUT_ID_BATCH = 64
+MAX_CLOSING_S = 86_400.0
 _native = module()
 
 
@@ -95,7 +96,7 @@ def value_bytes(value: Any) -> bytes:
 # Put ids are generated in advance to save system calls. A forked child must not reuse them.
 _put_ids: list[bytes] = []
 _RANDOM_PART = Struct(f"{PUT_ID_BYTES - TIME_BYTES}s")
-os.register_at_fork(after_in_child=_put_ids.clear)
+forks.on_fork(_put_ids.clear)
 
 
 def put_id() -> bytes:
@@ -180,7 +181,7 @@ def rows_that_fit(
 def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
-    key_list = list(keys)
+    key_list = list(bounded(keys))
     if not types_of(key_list) <= {str, bytes}:
         # An unhashable key cannot be reported in BatchError.failures, so raise its error here.
         key_list = [key if isinstance(key, Hashable) else key_bytes(key) for key in key_list]
@@ -198,11 +199,11 @@ def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
     # In the background loop, a generator could delay all clients, or deadlock by calling one.
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         return keys  # `distinct_keys` will raise the error
-    return list(keys)
+    return list(bounded(keys))
 
 
 def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
-    return dict(given) if isinstance(given, Mapping) and type(given) is not dict else given
+    return bounded_dict(given) if isinstance(given, Mapping) and type(given) is not dict else given
 
 
 def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
@@ -212,7 +213,7 @@ def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key,
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
             " convert a list of pairs with dict(pairs)"
         )
-    return items if type(items) is dict else dict(items.items())
+    return items if type(items) is dict else dict(bounded_items(items))
 
 
 def valid_items(items: Mapping[Any, Any]) -> Checked:
@@ -262,7 +263,7 @@ def quorum_of(name: str, wanted: int) -> int:
     """Return an `r` or `w` argument as an int. Raises BadRequestError if it is out of range."""
     count = int_of(f"{name} must be an integer", wanted)
     if not 1 <= count < 2**31:
-        raise BadRequestError(f"{name} must be at least 1 and below 2^31, not {wanted}")
+        raise BadRequestError(f"{name} must be at least 1 and below 2^31, not {shown(count)}")
     return count
 
 
@@ -276,7 +277,7 @@ def bool_of(name: str, given: Any) -> bool:
             return bool(given)
         except (TypeError, ValueError):  # for example pandas.NA or a DataFrame
             pass
-    raise WrongTypeError(f"{name} must be True or False, not {' '.join(repr(given).split())}")
+    raise WrongTypeError(f"{name} must be True or False, not {shown(given)}")
 
 
 def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
@@ -285,8 +286,13 @@ def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
     # them apart, because only an explicit time-out includes the time spent in the queue.
     wanted_s = seconds_of(name, timeout_s)
     if not 0 < wanted_s < 3600:
-        raise BadRequestError(f"{name} must be above 0 and below 3600 seconds, not {timeout_s}")
+        raise BadRequestError(f"{name} must be above 0 and below 3600 seconds, not {wanted_s:g}")
     return wanted_s + 1e-6
+
+
+def closing_s_of(wait_s: float) -> float:
+    """Return the `wait_s` of `close` as a time that locks and event loops accept."""
+    return min(max(0.0, seconds_of("wait_s", wait_s)), MAX_CLOSING_S)
 
 
 def ttl_ms_of(ttl_s: float | None) -> int:
@@ -294,7 +300,7 @@ def ttl_ms_of(ttl_s: float | None) -> int:
         return 0
     ttl_ms = seconds_of("ttl_s", ttl_s) * 1000
     if not 0 < ttl_ms <= TTL_MAX_MS:
-        raise BadRequestError(f"ttl_s must be above 0 and at most 100 years, not {ttl_s}")
+        raise BadRequestError(f"ttl_s must be above 0 and at most 100 years, not {ttl_ms / 1000:g}")
     return max(1, round(ttl_ms))
 
 
@@ -323,7 +329,7 @@ def seconds_of(name: str, given: Any) -> float:
         try:
             return float(given)
         except OverflowError:
-            return math.inf
+            return math.inf if given > 0 else -math.inf
         except (TypeError, ValueError):  # a numpy array or timedelta
             pass
     raise WrongTypeError(f"{name} must be a number of seconds, not {kind}")
@@ -338,10 +344,11 @@ def check_per_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key])
     # context or condition, and so be overwritten unconditionally.
     if given is not None and not isinstance(given, Mapping):
         raise WrongTypeError(f"{name} must be a dict, not {type(given).__name__}")
+    given = read_mapping(given)
     if given and (extra := given.keys() - set(keys)):
         raise BadRequestError(
-            f"{name} has an entry for {extra.pop()!r}, which is not one of the keys to write or"
-            " delete; correct or remove that entry"
+            f"{name} has an entry for {shown(extra.pop())}, which is not one of the keys to write"
+            " or delete; correct or remove that entry"
         )
     return given or {}
 

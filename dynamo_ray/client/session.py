@@ -10,7 +10,7 @@ import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any
 
-from dynamo_ray import runtime
+from dynamo_ray import forks, runtime
 from dynamo_ray.client.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.requesting import Request, ask_local
 from dynamo_ray.core.membership.charter import Charter, CharterError, charter_from
@@ -55,6 +55,7 @@ class Session:
         - `find`: a function that looks up the cluster's current addresses. It is called when no
           known member answers.
         """
+        forks.notice()  # a forked process sends nothing before it has a session of its own
         self.view = View()
         self._charter: Charter | ValueError = CharterError(
             "the client has not yet received the cluster's charter (its id and settings); try "

@@ -11,16 +11,21 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import uvloop
+
+from dynamo_ray import green
+from dynamo_ray.actors import inquiry
 from dynamo_ray.actors.ray_selection import is_connected, parents_ray
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.bounds import bounded
 from dynamo_ray.client.bulk_write import in_daemon_thread
 from dynamo_ray.client.channels import Channel, OpenChannel
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
@@ -35,6 +40,7 @@ from dynamo_ray.errors import (
     ClusterNotFoundError,
     DynamoError,
     WrongTypeError,
+    shown,
 )
 from dynamo_ray.profiles import (
     Profile,
@@ -58,6 +64,7 @@ T = TypeVar("T")
 CONNECT_S = 5.0
 CACHED_ADDRESS_S = 2.0  # shorter timeout for cached addresses, which may be out of date
 RAY_REQUERY_S = 15.0
+TRANSPORTS = "wire", "ray"
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,16 +175,17 @@ def credentials_of(token: str) -> Credentials:
 def parse_address(text: str) -> tuple[str, int]:
     """Split "host:port" into (host, port). Raises BadRequestError if it is malformed."""
     host, _, port = text.strip().rpartition(":")
-    is_port = port.isascii() and port.isdigit() and 0 < int(port) < 65_536
+    is_port = port.isascii() and port.isdigit() and len(port) < 20 and 0 < int(port) < 65_536
     if not host or not is_port or any(map(str.isspace, host)) or "://" in host:
-        raise BadRequestError(f"{text!r} is not an address; write it as host:port")
+        raise BadRequestError(f"{shown(text)} is not an address; write it as host:port")
     return host.strip("[]"), int(port)
 
 
 def parse_addresses(given: str | Sequence[str]) -> list[str]:
     several = [given] if isinstance(given, str) else given
-    if not isinstance(several, Iterable) or not all(isinstance(one, str) for one in several):
-        raise WrongTypeError(f"{given!r} is not an address; write it as 'host:port'")
+    several = list(bounded(several)) if isinstance(several, Iterable) else [several]
+    if not all(isinstance(one, str) for one in several):
+        raise WrongTypeError(f"{shown(given)} is not an address; write it as 'host:port'")
     addresses = [one.strip() for one in ",".join(several).split(",") if one.strip()]
     if not addresses:
         raise BadRequestError(f"the cluster address {given!r} is empty; write it as host:port")
@@ -206,10 +214,11 @@ def connect_args(
         raise AuthenticationError(
             "connect(address=...) needs token=... too; pass the cluster's token (Cluster.token)"
         )
-    if str(coordination) not in ("server", "client") or str(transport) not in ("wire", "ray"):
+    are_texts = isinstance(coordination, str) and isinstance(transport, str)
+    if not are_texts or coordination not in ("server", "client") or transport not in TRANSPORTS:
         raise BadRequestError(
             "coordination must be 'server' or 'client', and transport must be 'wire' or 'ray';"
-            f" got coordination={coordination!r}, transport={transport!r}"
+            f" got coordination={shown(coordination)}, transport={shown(transport)}"
         )
     if address is not None and (coordination, transport) != ("server", "wire"):
         raise BadRequestError(
@@ -359,8 +368,6 @@ def _is_in(known: Profile, ray_address: str) -> bool:
 
 
 def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
-    from dynamo_ray.actors import inquiry
-
     if not ray_address:
         return inquiry.as_values(inquiry.locate(name))
     details = inquiry.ask(name, ray_address)
@@ -405,8 +412,19 @@ class _Finder:
 
 def run_in_thread(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion in a new thread, which works even inside an event loop."""
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(asyncio.run, work).result()
+    result: Future[T] = Future()
+    done = green.Completion()
+
+    def run() -> None:
+        try:
+            result.set_result(uvloop.run(work))
+        except BaseException as error:
+            result.set_exception(error)
+        done.set()
+
+    green.RealThread(run, "dynamo_ray-query").start()
+    done.wait()
+    return result.result(0)
 
 
 def iterate(source: AsyncGenerator[T, None]) -> Iterator[T]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import uvloop
 
+from dynamo_ray import green
 from dynamo_ray.native import has_poller, module
 from dynamo_ray.wire.connections import Connection
 
@@ -25,7 +26,8 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return the fastest event loop for a member on this system."""
-    return LeasingLoop() if has_poller() else uvloop.new_event_loop()
+    # gevent and eventlet replace the selector and the sockets on which the leasing loop is built.
+    return LeasingLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
 
 class LeasingLoop(asyncio.SelectorEventLoop):

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
+import sys
+from importlib import import_module
 from typing import Any
 
 import pytest
+import ray
 
 import dynamo_ray
 from tests.client.contract import CLAUSES, Awaited, Clause, fresh
@@ -49,3 +53,26 @@ def test_async_client_connects_by_name(cluster: dynamo_ray.Cluster) -> None:
                 assert (await client.get(key)).value == door.encode()
 
     run_for_real(work(), 30)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a fork")
+def test_fork_of_a_task_that_has_not_imported_dynamo_ray_connects_by_name(
+    cluster: dynamo_ray.Cluster,
+) -> None:
+    @ray.remote(num_cpus=0, max_calls=1)
+    def task(name: str, key: Any) -> int:
+        def work() -> None:
+            for loaded in [one for one in sys.modules if one.startswith("dynamo_ray")]:
+                del sys.modules[loaded]  # an earlier task may have run in this worker
+            import_module("dynamo_ray").connect(name).put(key, b"forked")
+
+        child = multiprocessing.get_context("fork").Process(target=work)
+        child.start()
+        child.join(60)
+        child.kill()
+        return child.exitcode
+
+    key = fresh()
+    assert ray.get(task.remote(cluster.name, key), timeout=120) == 0
+    with cluster.connect() as client:
+        assert client.get(key).value == b"forked"

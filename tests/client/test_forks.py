@@ -14,7 +14,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import profiles
-from dynamo_ray.actors import inquiry
+from dynamo_ray.actors import inquiry, ray_selection
 from dynamo_ray.actors.ray_selection import attach_to_ray_of, ensure, is_connected, parents_ray
 from dynamo_ray.profiles import Profile, save_profile
 from tests.client.callers import in_a_fork
@@ -102,6 +102,23 @@ def test_a_forked_process_connects_by_name(
     (end,) = in_a_fork([work])
     assert end.get() == b"child"
     assert (is_connected(), parents_ray()) == (True, "")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a fork")
+def test_fork_is_noticed_without_the_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As if dynamo_ray were first imported after the fork, or the server ran no fork hooks."""
+    worker = SimpleNamespace(global_worker=SimpleNamespace(connected=True))
+    monkeypatch.setitem(sys.modules, "ray._private.worker", worker)  # type: ignore[arg-type]
+    monkeypatch.setattr(ray_selection._Forked, "examined_in", 0)
+    assert is_connected()
+
+    def work() -> Any:
+        ray_selection._Forked.address = ""
+        with dynamo_ray.connect("carts") as client:
+            return client.get(fresh()).value, parents_ray()
+
+    (end,) = in_a_fork([work])
+    assert end.get() == (None, RAY)
 
 
 def test_calls_that_need_ray_are_refused_after_fork() -> None:

@@ -1,0 +1,165 @@
+"""Tests that every call refuses huge numbers, and endless or enormous collections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from fractions import Fraction
+from itertools import count, repeat
+
+import numpy as np
+import pytest
+
+import dynamo_ray
+from dynamo_ray import BadRequestError, DynamoError, ValueTooLargeError
+from dynamo_ray.client import bounds
+from tests.client.contract import fresh
+from tests.server.loopback import Threaded
+
+HUGE = 10**5000
+MOST = 50
+
+
+@pytest.fixture(scope="module")
+def where(tmp_path_factory):
+    with Threaded(tmp_path_factory.mktemp("huge"), nodes=3) as cluster:
+        yield {"address": cluster.address, "token": cluster.cluster.token}
+
+
+@pytest.fixture(scope="module")
+def client(where):
+    with dynamo_ray.connect(**where) as connected:
+        yield connected
+
+
+NUMBER_CALLS = {
+    "r": lambda c, n: c.get("k", r=n),
+    "w": lambda c, n: c.put("k", b"", w=n),
+    "timeout_s": lambda c, n: c.get("k", timeout_s=n),
+    "ttl_s": lambda c, n: c.put("k", b"", ttl_s=n),
+    "strict": lambda c, n: c.get("k", strict=[n]),
+    "key": lambda c, n: c.get(n),
+    "keys": lambda c, n: c.get_many([n]),
+    "contexts": lambda c, n: c.put_many({"k": b""}, contexts={n: b""}),
+    "update": lambda c, n: c.update("k", bytes, timeout_s=n),
+    "with_options": lambda c, n: c.with_options(r=n),
+    "resolver": lambda c, n: c.with_options(resolver=n).get("k"),
+    "limit": lambda c, n: list(c.keys(limit=-abs(n))),
+    "staleness": lambda c, n: c.staleness(n),
+    "exact.add": lambda c, n: c.exact.add("n", n),
+    "exact.add_many": lambda c, n: c.exact.add_many({"n": n}),
+    "if_version": lambda c, n: c.exact.put("k", b"", if_version=n),
+    "if_versions": lambda c, n: c.exact.delete_many(["k"], if_versions={"k": n}),
+    "renew": lambda c, n: c.exact.renew("k", n),
+    "wait after": lambda c, n: c.exact.wait("k", after=n),
+    "wait timeout_s": lambda c, n: c.exact.wait("k", after=0, timeout_s=-abs(n)),
+    "shared ttl_s": lambda c, n: c.shared_set("s", ttl_s=n),
+    "shared item": lambda c, n: c.shared_set("s").add(n),
+    "shared value": lambda c, n: c.shared_dict("d").update(a=n),
+    "name": lambda c, n: dynamo_ray.connect(n),
+    "address": lambda c, n: dynamo_ray.connect(address=n, token=""),
+    "port": lambda c, n: dynamo_ray.connect(address="127.0.0.1:" + "9" * 5000, token=""),
+    "transport": lambda c, n: dynamo_ray.connect("carts", transport=n),
+}
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("call", NUMBER_CALLS.values(), ids=NUMBER_CALLS)
+def test_huge_numbers_are_refused_in_a_short_message(client, call):
+    for number in (HUGE, -HUGE, 10**4000, Fraction(HUGE, 3)):
+        with pytest.raises(DynamoError) as refusal:
+            call(client, number)
+        assert isinstance(refusal.value, BadRequestError | dynamo_ray.BatchError)
+        assert len(str(refusal.value)) < 300
+
+
+def test_huge_numbers_are_accepted_where_they_mean_no_limit(where):
+    for wait_s in (HUGE, -HUGE, float("inf"), float("nan")):
+        client, key = dynamo_ray.connect(**where), fresh()
+        client.put(key, b"")
+        assert len(list(client.keys(key, limit=HUGE))) == 1
+        client.close(wait_s)
+
+
+def endless(make=str) -> Iterator:
+    for number in count():
+        assert number <= 2 * MOST, "the input was read beyond the limit"
+        yield make(number)
+
+
+class EndlessMapping(Mapping):
+    def __getitem__(self, key):
+        return b""
+
+    def __iter__(self):
+        return endless()
+
+    def __len__(self):
+        return 2**62
+
+
+COLLECTION_CALLS = {
+    "get_many": lambda c: c.get_many(endless()),
+    "put_many": lambda c: c.put_many(EndlessMapping()),
+    "delete_many": lambda c: c.delete_many(endless()),
+    "contexts": lambda c: c.delete_many(["k"], contexts=EndlessMapping()),
+    "exact.get_many": lambda c: c.exact.get_many(endless()),
+    "exact.put_many": lambda c: c.exact.put_many(EndlessMapping()),
+    "exact.delete_many": lambda c: c.exact.delete_many(endless()),
+    "exact.renew_many": lambda c: c.exact.renew_many(endless(), 1),
+    "exact.add_many": lambda c: c.exact.add_many(EndlessMapping()),
+    "if_versions": lambda c: c.exact.delete_many(["k"], if_versions=EndlessMapping()),
+    "set.update": lambda c: c.shared_set("s").update(endless()),
+    "repeated item": lambda c: c.shared_set("s").update(endless(lambda _: 1)),
+    "range": lambda c: c.shared_set("s").update(range(HUGE)),
+    "difference": lambda c: c.shared_set("s").difference_update(endless()),
+    "intersection": lambda c: c.shared_set("s").intersection_update(endless()),
+    "symmetric": lambda c: c.shared_set("s").symmetric_difference_update(endless()),
+    "dict.update": lambda c: c.shared_dict("d").update(EndlessMapping()),
+    "pairs": lambda c: c.shared_dict("d").update(endless(lambda n: (str(n), n))),
+}
+
+
+@pytest.fixture
+def low_limit(monkeypatch):
+    monkeypatch.setattr(bounds, "MAX_ITEMS", MOST)
+
+
+@pytest.mark.parametrize("call", COLLECTION_CALLS.values(), ids=COLLECTION_CALLS)
+def test_endless_collections_are_refused_at_the_limit(client, where, low_limit, call):
+    async def call_async():
+        async with await dynamo_ray.connect_async(**where) as connected:
+            await call(connected)
+
+    for run in (lambda: call(client), lambda: asyncio.run(call_async())):
+        with pytest.raises(BadRequestError, match="at most 50 items"):
+            run()
+
+
+def test_other_endless_arguments_are_refused(client, low_limit):
+    with pytest.raises(BadRequestError, match="at most 50 items"):
+        client.shared_set("s").union(endless())
+    with pytest.raises(BadRequestError, match="at most 50 items"):
+        dynamo_ray.connect(address=endless(), token="")
+
+
+def test_iterator_of_long_items_is_refused_by_its_bytes(client):
+    with pytest.raises(BadRequestError, match="at most 512 MiB"):
+        client.get_many(repeat(bytes(2**20), 1000))
+    with pytest.raises(BadRequestError, match="at most 512 MiB"):
+        client.shared_dict("d").update(repeat(("field", bytes(2**20)), 1000))
+
+
+def test_collections_in_memory_have_no_limit(client, low_limit):
+    keys = list(map(str, range(2 * MOST)))
+    for given in (keys, set(keys), dict.fromkeys(keys).keys(), np.array(keys, object)):
+        assert len(client.get_many(given)) == 2 * MOST
+    assert len(client.get_many(iter(keys[:MOST]))) == MOST
+
+
+def test_value_that_is_enormous_only_when_packed_is_refused(client):
+    value = ["x" * 100]
+    for _ in range(20):
+        value = [value, {"again": value}]
+    with pytest.raises(ValueTooLargeError, match="more than the limit of 1,048,576 bytes"):
+        client.shared_dict("d").update(a=value)
