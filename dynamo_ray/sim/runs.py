@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from dynamo_ray.sim.run import run_first_seen_seed
 from dynamo_ray.sim.run import MIXED, Result, run_seed, run_shared_seed
 from dynamo_ray.sim.waits import run_waiting
 
@@ -12,6 +13,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     MIXED: run_seed,
     "shared": run_shared_seed,
     "waits": run_waiting,
+    "first_seen": run_first_seen_seed,
 }
 
 
