@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.sim.checkers import CHECKERS
 from dynamo_ray.sim.exact import ExactHistory
+from dynamo_ray.sim.first_seen_checks import check_first_seen
 from dynamo_ray.sim.history import History
 from dynamo_ray.sim.prefix_checks import check_prefixes
 from dynamo_ray.sim.redis_clients import check_redis
@@ -140,7 +141,7 @@ def test_every_checker_of_the_simulator_is_explained() -> None:
     page = PAGES["docs/simulator.md"]
     written = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
     verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
-    verdicts += check_shared(History(), (), ())
+    verdicts += check_shared(History(), (), ()) + check_first_seen((), (), False)
     of_some = [verdict.checker for verdict in (*verdicts, *check_redis(ExactHistory(), ()))]
     assert [name for name in written if name not in of_some] == [c.__name__ for c in CHECKERS]
     assert set(of_some) <= set(written)
