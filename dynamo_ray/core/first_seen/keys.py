@@ -2,8 +2,8 @@
 
     id:NAME                 the set's id, which names its log
     log:HASH:ID:NUMBER      a segment (segments.py)
-    log:HASH:ID:seal        the log's length and checksum (seals.py)
-    log:HASH:ID:void        a mark that the set was forgotten, while its log is being deleted
+    log:HASH:ID:SEAL        the log's length and checksum (seals.py)
+    log:HASH:ID:VOID        a mark that the set was forgotten, while its log is being deleted
 
 The keys of a log sort in this order.
 """
@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 PREFIX = b"dynamo-ray:first-seen:"
 ID_PREFIX, LOG_PREFIX = PREFIX + b"id:", PREFIX + b"log:"
-SEAL, VOID = b"seal", b"void"
+SEAL, VOID = b"999999999998", b"999999999999"  # numbers that no segment reaches
 ID_BYTES = 8
 SEALED = b"s"  # ends the id of a log whose seal was stored first; earlier releases made none
 
