@@ -98,7 +98,10 @@ class RealThread:
         self._ended: SimpleQueue[None] = SimpleQueue()
 
     def start(self) -> None:
-        if is_patched():
+        if (library := _library()) is not None:
+            # The first hub imports modules, and gevent deadlocks if two threads do that at once.
+            if not getattr(_of_thread, "is_ours", False):
+                library().hub()
             original(_thread, "start_new_thread")(self._run, ())
         else:
             self._thread = _Thread(target=self._run, name=self._name, daemon=True)
@@ -117,7 +120,7 @@ class RealThread:
                 self._ended.put(self._ended.get(timeout=timeout_s))
 
     def _run(self) -> None:
-        self._id = thread_id()
+        self._id, _of_thread.is_ours = thread_id(), True
         try:
             self._work()
         finally:

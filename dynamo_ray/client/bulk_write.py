@@ -6,7 +6,7 @@ Items with the same key are written in order.
 from __future__ import annotations
 
 import asyncio
-import threading
+import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -134,10 +134,13 @@ def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
 
 async def in_daemon_thread(work: Callable[[], T]) -> T:
     """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
-    if not threading.main_thread().is_alive():  # no new threads can start during program exit
+    if sys.is_finalizing():  # Python 3.11 would start a thread that can never run
         return work()
     result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()
+    try:
+        green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()
+    except RuntimeError:  # no new threads can start during program exit
+        return work()
     return await result
 
 

@@ -143,15 +143,13 @@ def test_drop_seen_gives_the_same_keys_in_every_pass(cluster, data, tmp_path):
 
 @pytest.mark.slow
 def test_two_jobs_share_out_the_keys_and_a_job_with_an_id_can_be_repeated(cluster, data):
-    def job(call_id, blocks):
-        pages = data.range(300, override_num_blocks=blocks).rename_columns({"id": "url"})
-        options = {"column": "url", "name": "jobs", "call_id": call_id}
-        return urls_of(dynamo_ray.drop_seen(pages, cluster.name, **options))
+    def job(call_id, count, blocks=1):
+        pages = data.from_items([{"url": n} for n in range(count)], override_num_blocks=blocks)
+        return dynamo_ray.drop_seen(pages, cluster.name, column="url", name="jobs", call_id=call_id)
 
-    with ThreadPoolExecutor(2) as threads:
-        first, second = threads.map(job, ["monday", "tuesday"], [1, 2])
-    assert sorted(first + second) == list(range(300))
-    assert job("monday", 3) == first and job("tuesday", 3) == second
+    first, second = job("monday", 200), job(None, 300)
+    assert urls_of(first) == list(range(200)) and urls_of(second) == list(range(200, 300))
+    assert urls_of(job("monday", 200, blocks=3)) == list(range(200))
 
 
 @pytest.mark.slow

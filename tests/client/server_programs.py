@@ -63,11 +63,15 @@ def use(client):
 def greenlets():
     patch("before import")
     import dynamo_ray
+    from dynamo_ray import green
     from dynamo_ray.actors import inquiry
     from dynamo_ray.cluster.connecting import run_in_thread
     from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
 
     patch("after import")
+    if LIBRARY == "gevent" and WHEN != "after connect":  # or two threads may create the first hub
+        green.RealThread(int, "idle").start()
+        assert sys.modules["gevent._hub_local"].get_hub_if_exists() is not None
     client = connect()
     use(client)
     patch("after connect")

@@ -7,10 +7,14 @@ files are never regenerated. They hold four sets:
 - `crawl`: ten concurrent calls, `rows-0` to `rows-90`, each claimed ten of the numbers below 100.
 - `emptied`: `before` was claimed, the set was forgotten, and `after` was claimed.
 - `tasks`: attempt 0 of a task claimed `once` and `twice`, and attempt 2 took `twice` over.
+
+`sealed.json` holds the exact keys of a set with a seal, as commit b2d3b4d4 wrote them, with their
+values in hex: one call claimed `a` and 7, and then the call `batch-1` named `a` and `b`.
 """
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -20,6 +24,7 @@ from dynamo_ray.client import first_seen
 from dynamo_ray.client.exact import AsyncExactKeys
 from dynamo_ray.client.ray_task import Run
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from tests.first_seen.test_calls import on_cluster
 from tests.server.loopback import Loopback
 from tests.server.loopback import run_for_real as run
 from tests.stored.test_exact import get_exact_when_available
@@ -75,3 +80,13 @@ def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> No
             await check_new_keys_are_granted_once(client.exact)
 
     run(scenario())
+
+
+def test_stored_set_with_a_seal_keeps_its_claims_and_accepts_new_ones(tmp_path: Path) -> None:
+    async def scenario(cluster: Loopback, exact: AsyncExactKeys) -> None:
+        stored = json.loads((FIXTURES / "sealed.json").read_text())
+        await exact.put_many({key: bytes.fromhex(value) for key, value in stored.items()})
+        assert await exact.first_seen(["a", "b"], call_id="batch-1") == [False, True]
+        assert await exact.first_seen(["a", "b", 7, 8], call_id="new") == [0, 0, 0, 1]
+
+    on_cluster(tmp_path, scenario)
