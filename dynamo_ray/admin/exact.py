@@ -149,10 +149,19 @@ async def keys_of(
             yield keys
 
 
-async def liveness_of(reader: Reader, partition: int) -> AsyncGenerator[dict[bytes, bool], None]:
+async def liveness_of(
+    reader: Reader, values: Values, partition: int
+) -> AsyncGenerator[dict[bytes, bool], None]:
     """Yield pages of a partition's exact keys, with True for a value and False for a tombstone."""
+    majority = reader.charter.settings.n // 2 + 1
     async for page in _summaries_of(reader, partition):
         latest = {key: max(known) for key, known in page.items()}
+        # A value that only a minority has may be one whose tombstone a compaction has removed.
+        unsure = [x for x, one in latest.items() if one.version and page[x].count(one) < majority]
+        for keys in parts_of(unsure, [latest[key].size for key in unsure]):
+            for key, found in zip(keys, await values.get(keys), strict=True):
+                if found.value is None:
+                    del latest[key]
         yield {key: bool(one.version) for key, one in latest.items() if one.ballot}
 
 

@@ -111,7 +111,7 @@ class ExactRestorer:
         deleted: set[bytes] = set()
         if not self._overwrite and not (self._dry_run and saved):
             return deleted  # the owners refuse to restore those
-        async for page in liveness_of(self._reader, partition):
+        async for page in liveness_of(self._reader, self._values, partition):
             deleted.update(key for key, is_live in page.items() if not is_live and key in saved)
             if self._overwrite:
                 await self._count_unsaved([x for x in page if page[x] and x not in saved])

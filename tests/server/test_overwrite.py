@@ -15,7 +15,9 @@ from dynamo_ray.admin.restore import ClusterInternals, RestoreResult, _Restorer,
 from dynamo_ray.admin.restore_report import RestoreCounts as Counts
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
@@ -436,3 +438,33 @@ def test_a_restore_that_would_leave_a_set_incomplete_is_refused(story: Any) -> N
         assert await site.values("k") == {b"good"}
 
     story(scenario)
+
+
+def test_outdated_values_of_a_returned_owner_do_not_count_after_a_compaction(
+    story: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 2000)
+
+    def holders(cluster: Loopback) -> list[str]:
+        owners = {name: server.node.exact for name, server in cluster.nodes.items()}
+        return sorted(name for name, x in owners.items() if x and b"gone" in x.registers.maps[0])
+
+    async def scenario(site: Site) -> None:
+        cluster, exact = site.cluster, site.client.exact
+        await exact.put("saved", b"v")
+        await site.back_up()
+        await exact.put("gone", b"outdated")
+        await asyncio.sleep(1)
+        await cluster.kill_node("n3")
+        await exact.put("later", b"v")
+        await exact.delete("gone")
+        await until(lambda: not {"n1", "n2"}.intersection(holders(cluster)))
+        monkeypatch.setattr(Compactor, "may_begin", lambda *_: False)
+        await cluster.start_node("n3", first_start=False)
+        await cluster.settled()
+        assert holders(cluster) == ["n3"]
+
+        done = await site.restore(dry_run=True, overwrite=True)
+        assert done.exact and done.exact.counts == Counts(present=1, only_in_cluster=1)
+
+    story(scenario, settings=Settings(partitions=1))
