@@ -53,8 +53,10 @@ NON_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
 # read one by one, because together they may be of any size.
 SCAN = re.compile(
     r'\{(?:\s*"(?:Count|ScannedCount|ConsumedCapacity)"\s*:\s*\w+\s*,)*\s*"Items"\s*:\s*(?=\[\s*'
-    rf'(?:\{{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{{\s*"(?:{"|".join(DYNAMODB_TYPES)})"\s*:'
-    r'|\]\s*,\s*"(?:Scanned)?Count"))'
+    rf'(?:\{{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{{\s*"(?:{"|".join(DYNAMODB_TYPES)})"\s*:\s*["\[{{tf]'
+    # Without items, only the lack of other fields tells a scan from a row such as an empty cart.
+    r'|\](?:\s*,\s*"(?:Scanned)?Count"\s*:\s*\d+)+\s*'
+    r'(?:\}|,\s*"(?:ConsumedCapacity|LastEvaluatedKey|NextToken|ResponseMetadata)")))'
 )
 MORE_PAGES = "the scan's output ends before the table does, so items are missing"
 CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
@@ -223,7 +225,7 @@ class JsonSource(TextSource):
                 yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
                 return
         item = self._converter.item(where, row, None if export else coded)
-        if is_whole and isinstance(item, Item) and (export or has_no_number):
+        if isinstance(item, Item) and (export or (is_whole and has_no_number)):
             self.notes[export or NON_FINITE_NOTE] += 1
         yield item
 

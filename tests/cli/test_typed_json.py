@@ -57,6 +57,20 @@ def test_scan_is_read_item_by_item_and_missing_items_are_reported(tmp_path: Path
         assert from_text(tmp_path, f'{{"Items": [{json.dumps(ITEM)}{end}', "pk").refused
 
 
+@pytest.mark.parametrize("indent", [None, 1])
+@pytest.mark.parametrize("items", [[], [{"stock": {"S": 3, "M": 1}}]])
+def test_row_that_begins_like_a_scan_is_kept(tmp_path: Path, items: Any, indent: Any) -> None:
+    rows = {key: {"Items": items, "Count": len(items), "id": key} for key in "ab"}
+    text = "\n".join(json.dumps(row, indent=indent) for row in rows.values())
+    assert from_text(tmp_path, text, "id").rows == rows
+
+
+def test_removed_wrappers_are_noted_for_a_single_field_too(tmp_path: Path) -> None:
+    written(tmp_path, {"a.json": b'{"_id": 1, "doc": {"n": {"$numberLong": "5"}}}'})
+    found = loaded(tmp_path / "a.json", "_id", "doc")
+    assert found.rows == {"1": {"n": 5}} and "MongoDB" in found.notes
+
+
 def test_export_folder_is_checked_against_its_manifest(tmp_path: Path) -> None:
     listed = [json.dumps({"dataFileS3Key": f"x/AWSDynamoDB/1/data/{n}.json.gz"}) for n in "abc"]
     files = {
