@@ -50,7 +50,15 @@ class Invocation:
     control: Any  # held so that its id stays unique
     caller: Node | None = None  # the node whose run this graph has joined
     newest: str = ""  # the id of the graph's latest checkpoint
-    interrupted: set[str] = field(default_factory=set)  # the ids of tasks
+    # The tasks that have returned, failed or interrupted since then, with their checkpoints' ids.
+    ended: dict[str, str] = field(default_factory=dict)
+
+    def advance(self, checkpoint_id: str) -> None:
+        """Note the graph's new checkpoint, which implies the end of all earlier tasks."""
+        self.newest = checkpoint_id
+        for task, started_at in list(self.ended.items()):
+            if started_at < checkpoint_id:
+                self.ended.pop(task, None)
 
 
 class Place(NamedTuple):
@@ -68,10 +76,10 @@ class Node(NamedTuple):
 
     @property
     def is_over(self) -> bool:
-        """Whether it is known to have returned. What it has started may still be going on."""
-        if "" < self.place.checkpoint_id < self.invocation.newest:
+        """Whether it is known to have ended. What it has started may still be going on."""
+        if any(part in self.invocation.ended for part in re.split("[:|]", self.place.namespace)):
             return True
-        return any(task in self.place.namespace for task in list(self.invocation.interrupted))
+        return "" < self.place.checkpoint_id < self.invocation.newest
 
 
 class Call(NamedTuple):

@@ -26,7 +26,7 @@ from dynamo_ray.client.blocking import Client
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph import activity, admission, garbage, history, rewriting, serializing
 from dynamo_ray.langgraph.activity import Activity
-from dynamo_ray.langgraph.admission import ERROR, INTERRUPT, NULL_TASK, RESUME, Refusal
+from dynamo_ray.langgraph.admission import ERROR, NULL_TASK, RESUME, Refusal
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import Work, connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
@@ -291,7 +291,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         elif invocation is not None:
             run.activity.note_checkpoint(draft.id)
             if namespace == ROOT:
-                invocation.newest = draft.id
+                invocation.advance(draft.id)
 
         async def store() -> RunnableConfig:
             run.offer_for_reuse(await run.add_checkpoint(draft), versions, small)
@@ -335,8 +335,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             task = namespace, checkpoint_id, task_id
             if reason := run.open_answer.refusal(task, special[RESUME]):
                 run.refuse(reason)
-        if invocation is not None and namespace == ROOT and INTERRUPT in special:
-            invocation.interrupted.add(task_id)
+        if invocation is not None and namespace == ROOT:
+            invocation.ended[task_id] = checkpoint_id
         # A cancelled node may be slow to end. The note of that must not refuse the next run.
         is_late = isinstance(special.get(ERROR), asyncio.CancelledError) and run.is_followed
         entry = serializing.writes_entry(

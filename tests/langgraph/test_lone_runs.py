@@ -446,3 +446,39 @@ def test_odd_values_and_metadata_come_back_as_from_memory(compare):
 def test_metadata_takes_what_the_savers_for_sql_take(saver):
     saver.put(on(), checkpoint_of(), metadata := {"id": 2**70, "cut": "\ud83d"}, {})
     assert [one.metadata for one in saver.list(on(), filter={"id": 2**70})] == [metadata]
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("end", ["fails", "returns beside a question"])
+def test_worker_that_outlives_its_node_has_runs_of_its_own(in_virtual_time, end, durability):
+    async def scenario(saver):
+        go, workers = asyncio.Event(), []
+
+        async def run(text):
+            return await chain(saver, says(text, 1)).ainvoke({"log": []}, on())
+
+        async def worker():
+            await go.wait()
+            both = await asyncio.gather(run("a"), run("b"), return_exceptions=True)
+            await asyncio.create_task(run("elsewhere"), context=Context())
+            return both, await run("alone")
+
+        async def start(state):
+            workers.append(asyncio.create_task(worker()))
+            if end == "fails":
+                raise ValueError
+
+        builder = StateGraph(Log).add_node(start).add_edge(START, "start")
+        if end == "returns beside a question":
+            builder.add_node("ask", ask).add_edge(START, "ask")
+        with contextlib.suppress(ValueError):
+            await builder.compile(saver).ainvoke({"log": []}, on(), durability=durability)
+        go.set()
+        both, last = await workers[0]
+        (winner,) = [one for one in both if not isinstance(one, ThreadMovedOnError)]
+        assert last == {"log": [*winner["log"], "elsewhere", "alone"]}
+
+    async def ask(state):
+        interrupt("?")
+
+    in_virtual_time(scenario)
