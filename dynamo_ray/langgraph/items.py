@@ -17,7 +17,7 @@ from langgraph.store.base import Item, PutOp, SearchItem
 
 from dynamo_ray import runtime
 from dynamo_ray.client.results import ExactFound
-from dynamo_ray.errors import BadRequestError, OverloadedError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
 from dynamo_ray.langgraph import item_values, layout
 from dynamo_ray.langgraph.connection import Backoff, Connection
 from dynamo_ray.langgraph.errors import UnreadableDataError
@@ -63,6 +63,18 @@ class Items:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+
+    async def locate(self, whole: bytes) -> bytes:
+        """Return the key under which an item is kept: its whole key, if the cluster allows it."""
+        if len(whole) <= layout.LONGEST_KEY:
+            return whole
+        short = layout.shortened(whole)
+        try:
+            found = await self._connection.get_many([whole, short])
+        except KeyTooLargeError:
+            return short
+        # A short one may have been restored from a cluster with a lower limit.
+        return short if short in found else whole
 
     async def read(self, keys: Iterable[bytes]) -> dict[bytes, Stored]:
         """Return the items that exist, in the order of `keys`."""

@@ -13,7 +13,7 @@ LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
 PIECE_BYTES = 1_000_000
 MAX_PAGES = 10**12 - 1
-# The key of an item that would be longer keeps its beginning, and ends with a mark and its hash.
+# An item's longer key, if the cluster refuses it, keeps its beginning and gets a mark and its hash.
 LONGEST_KEY, KEPT_BYTES, HASH_MARK = 1024, 950, b"\xff\xff"
 
 
@@ -108,9 +108,10 @@ def items_prefix(prefix: str, namespace: tuple[str, ...]) -> bytes:
 
 
 def item_key(prefix: str, namespace: tuple[str, ...], key: str) -> bytes:
-    whole = items_prefix(prefix, namespace) + b"!" + escape(key)
-    if len(whole) <= LONGEST_KEY:
-        return whole
+    return items_prefix(prefix, namespace) + b"!" + escape(key)
+
+
+def shortened(whole: bytes) -> bytes:
     return whole[:KEPT_BYTES] + HASH_MARK + hashlib.sha256(whole).hexdigest().encode()
 
 

@@ -89,13 +89,16 @@ class DynamoRayStore(BaseStore):
             await self._connection.sleep(POLL_S)
         for op in ops:
             validate_op_namespace(op)
-        found = await self._items.read(self._key(op) for op in ops if isinstance(op, GetOp))
+        keys = {
+            at: await self._key(op) for at, op in enumerate(ops) if isinstance(op, GetOp | PutOp)
+        }
+        found = await self._items.read(keys[at] for at in keys if isinstance(ops[at], GetOp))
         results: list[Result] = []
         refreshed: list[Stored] = []
         puts: dict[bytes, PutOp] = {}
-        for op in ops:
+        for at, op in enumerate(ops):
             if isinstance(op, GetOp):
-                stored = found.get(self._key(op))
+                stored = found.get(keys[at])
                 results.append(None if stored is None else stored.as_item(Item))
                 refreshed += [stored] if stored is not None and op.refresh_ttl else []
             elif isinstance(op, SearchOp):
@@ -105,7 +108,7 @@ class DynamoRayStore(BaseStore):
             elif isinstance(op, ListNamespacesOp):
                 results.append(await self._list_namespaces(op))
             elif isinstance(op, PutOp):
-                puts[self._key(op)] = op
+                puts[keys[at]] = op
                 results.append(None)
             else:
                 raise WrongTypeError(f"{op!r} is not an operation of LangGraph's stores")
@@ -114,8 +117,8 @@ class DynamoRayStore(BaseStore):
         await self._items.delete([key for key, op in puts.items() if op.value is None])
         return results
 
-    def _key(self, op: GetOp | PutOp) -> bytes:
-        return layout.item_key(self._prefix, op.namespace, str(op.key))
+    async def _key(self, op: GetOp | PutOp) -> bytes:
+        return await self._items.locate(layout.item_key(self._prefix, op.namespace, str(op.key)))
 
     async def _search(self, op: SearchOp) -> list[Stored]:
         if op.query and not self._ignore_query:

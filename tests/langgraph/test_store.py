@@ -15,9 +15,10 @@ from langgraph.store.base import GetOp, InvalidNamespaceError, PutOp
 from langgraph.store.memory import InMemoryStore
 
 from dynamo_ray import BadRequestError
+from dynamo_ray.core.settings import Limits
 from dynamo_ray.langgraph import DynamoRayStore, UnreadableDataError, layout
 from dynamo_ray.langgraph.matching import matches_filter
-from tests.langgraph.harness import intercept, record_requests, serving
+from tests.langgraph.harness import ONE_NODE, intercept, record_requests, serving
 from tests.server.loopback import run
 
 NAMESPACES = [("a",), ("a", "b"), ("a", "b", "c"), ("a/b",), ("ab",), ("a", "!x"), ("ü%2F", "b")]
@@ -273,3 +274,23 @@ def test_what_the_store_cannot_do_is_rejected(with_store):
         assert await lenient.asearch((), query="cats") == []
 
     with_store(scenario)
+
+
+def test_long_key_stays_whole_if_the_cluster_allows_it_as_in_earlier_releases(tmp_path):
+    settings = dataclasses.replace(ONE_NODE["settings"], limits=Limits(key_bytes=4096))
+    key = "k" * 2000
+    whole = f"langgraph/item/a/!{key}".encode()
+
+    async def scenario():
+        async with serving(tmp_path, ONE_NODE | {"settings": settings}) as (_, client):
+            store = DynamoRayStore(client)
+            await store.aput(("a",), key, {"n": 1})
+            stored = await client.exact.get(whole)
+            assert stored.found and (await store.aget(("a",), key)).value == {"n": 1}
+            await store.adelete(("a",), key)
+            assert await store.asearch(("a",)) == []
+            await client.exact.put(layout.shortened(whole), stored.value)
+            await store.aput(("a",), key, {"n": 2})
+            assert [item.value for item in await store.asearch(("a",))] == [{"n": 2}]
+
+    run(scenario())
