@@ -66,6 +66,23 @@ def test_no_command_changes_or_lists_own_keys(tmp_path, monkeypatch, prefix):
     run(scenario())
 
 
+@pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
+def test_flush_leaves_large_items_and_those_with_long_names(tmp_path, prefix):
+    items = {("docs",): {"text": "x" * 1_100_000}, ("n" * 1100,): {"tea": True}}
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            memory = DynamoRayStore(await cluster.connect(), prefix=prefix)
+            for namespace, value in items.items():
+                await memory.aput(namespace, "k", value)
+            assert await redis("FLUSHDB") == "OK"
+            for namespace, value in items.items():
+                assert (await memory.aget(namespace, "k")).value == value
+
+    run(scenario())
+
+
 def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -84,6 +101,7 @@ def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
 
 def test_keys_with_similar_names_are_ordinary(tmp_path):
     keys = b"a/data/b/c/d git/head/main go/turn/5 langgraph:cache:x shop/item/42".split()
+    keys.append(b"toy/piece/1/2/3/4")
 
     async def scenario():
         async with serving(tmp_path) as cluster:

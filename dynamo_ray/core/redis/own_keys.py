@@ -12,7 +12,8 @@ PROTECTED = (
 )
 # A LangGraph key is PREFIX/KIND/REST (langgraph/layout.py), and the user may choose the prefix.
 _DEFAULT_PREFIX, _KINDS = b"langgraph", (b"head", b"turn", b"data", b"item")
-_NUMBER_DIGITS = 12
+_NUMBER_DIGITS, _HASH_DIGITS = 12, 64
+_HASH_MARK = b"\xff\xff"  # before the hash that ends a shortened key
 
 
 def is_own(key: bytes) -> bool:
@@ -22,10 +23,12 @@ def is_own(key: bytes) -> bool:
     if b"/" not in key:
         return False
     match key.split(b"/"):
+        case [_, b"piece", item, version, _, index]:
+            return len(item) == _HASH_DIGITS and version.isdigit() and index.isdigit()
         case [prefix, kind, _, *_] if prefix == _DEFAULT_PREFIX:
             return kind in _KINDS
         case [_, b"item", *_, name]:
-            return name.startswith(b"!")
+            return name.startswith(b"!") or name[:-_HASH_DIGITS].endswith(_HASH_MARK)
         case [_, b"data", _, _, b"renewed"]:
             return True
         case [_, b"data", _, _, b"page" | b"value", _, number, _, *_]:
