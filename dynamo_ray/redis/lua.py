@@ -46,7 +46,7 @@ class LuaProcess:
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-SPm", "dynamo_ray.redis.lua_process", REDIS_VERSION],
-                env={**os.environ, "PYTHONPATH": os.pathsep.join([_PACKAGES, *sys.path])},
+                env={**os.environ, "PYTHONPATH": os.pathsep.join([*sys.path, _PACKAGES])},
                 stdin=theirs.fileno(),
                 start_new_session=True,
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -93,6 +94,14 @@ def test_script_after_the_loss_of_the_process_gets_a_new_one(evaluate):
     process.kill()
     process.wait()
     assert evaluate("return 2") == 2
+
+
+def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_path, monkeypatch):
+    (tmp_path / "enum.py").write_text("raise ImportError('this is enum34')")
+    monkeypatch.setattr(lua, "_PACKAGES", str(tmp_path))
+    monkeypatch.syspath_prepend(Path(lua.__file__).parents[2])
+    lua.close_processes()
+    assert evaluate("return 1") == 1
 
 
 def test_paused_process_does_not_block_for_ever(evaluate):
