@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from dynamo_ray.sim.run import run_first_seen_seed
-from dynamo_ray.sim.run import MIXED, Result, run_seed, run_shared_seed
+from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
 from dynamo_ray.sim.waits import run_waiting
 
 WORKLOADS: Mapping[str, Callable[[int], Result]] = {
