@@ -262,7 +262,10 @@ class Packer(pickle.Pickler):
     """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
 
     dispatch_table: ClassVar[Any] = {
-        ExactSweeper: lambda one: (ExactSweeper, (one._me, one._acceptor, one._remover, one._ring))
+        ExactSweeper: lambda one: (
+            ExactSweeper,
+            (one._me, one._acceptor, one._remover, one._compactor, one._ring),
+        )
     }
 
     def persistent_id(self, one: Any) -> int | None:

@@ -106,6 +106,26 @@ def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypat
     assert stage.get(1) is None
 
 
+def test_heir_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 1000)
+    stage = sealed()
+    stage.release()
+    stage.nodes[0].stop(0)
+    stage.go(500)
+    stage.do(1, Kind.DELETE)
+    stage.go(4000)
+    stage.holds = lambda source, target, message: isinstance(message, Sealed)
+    stage.move(0, to=2, by=1)
+    while not stage.held:
+        stage.go(10)
+    stage.lose_disk(2)
+    stage.release()
+    stage.go(2000)
+    stage.nodes[0].start()
+    stage.go(5000)
+    assert stage.get(2) is None
+
+
 def test_heir_ignores_the_outdated_registers_of_an_unfinished_move() -> None:
     stage = Stage(1)
     stage.put(0, b"old")

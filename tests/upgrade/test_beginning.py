@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from dynamo_ray.core.membership.levels import Levels
+from dynamo_ray.core.membership.levels import LATEST, Levels
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.messages.exact import Entrust
 from dynamo_ray.core.messages.upkeep import Copy
@@ -222,8 +222,8 @@ def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "n1")
     identity = identities.load(disk)
     assert identity is not None and identity.level == 0
-    identities.save(disk, replace(identity, level=9))
-    with pytest.raises(NewerFormatError, match=r"level 9.* with a newer release"):
+    identities.save(disk, replace(identity, level=LATEST + 1))
+    with pytest.raises(NewerFormatError, match=rf"level {LATEST + 1}.* with a newer release"):
         identities.load(disk)
 
 

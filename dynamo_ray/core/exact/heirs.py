@@ -27,7 +27,7 @@ from dynamo_ray.core.exact.ballots import (
     with_new_line,
 )
 from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
-from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, decode_meta, encode_held
+from dynamo_ray.core.exact.metadata import META_KEY, Floor, PartitionMeta, decode_meta, encode_held
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
@@ -55,6 +55,15 @@ class Heir:
         self.memory: PartitionMeta | None = None
         self._with_cutoff: list[tuple[bytes, Inherited, bytes]] = []  # `after`, page and cutoff
         self._first_cutoffs: dict[bytes, bytes] = {}
+        self.spares: list[tuple[bytes, bytes, Inherited]] = []  # at N = 1: node, `after` and page
+
+    def add_current_spares(self, own: Floor) -> None:
+        """Add the pages in `spares`, except those from before a removal of tombstones."""
+        floors = [decode_meta(page.memory).floor for *_, page in self.spares]
+        for floor, spare in zip(floors, self.spares, strict=True):
+            is_behind = any(floor != other == floor.merged(other) for other in floors)
+            if not is_behind and floor.merged(own) == floor:
+                self.add_page(*spare)
 
     def add_page(self, node: bytes, after: bytes, page: Inherited) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
@@ -154,7 +163,9 @@ class VoteRecovery:
         if reply.lines or self._acceptor.memory(partition).lines != heir.lines:
             del self._heirs[partition]
             return [self._acceptor.registers.put(with_lines)] if with_lines else []
-        if not self._is_outdated_spare(partition, reply):
+        if self._ring.copies == 1:
+            heir.spares.append((node, request.after, reply))
+        else:
             heir.add_page(node, request.after, reply)
         heir.since_ms = now_ms
         if not reply.last:
@@ -165,12 +176,6 @@ class VoteRecovery:
             return [self._recover_with_loss(partition, heir)]
         is_enough = not self._may_lose(partition) and len(heir.copied) >= self.needed
         return [self._begin_voting(partition, heir)] if is_enough else []
-
-    def _is_outdated_spare(self, partition: int, page: Inherited) -> bool:
-        """True if this node has removed tombstones since a move left the page's registers."""
-        floor = decode_meta(page.memory).floor
-        own = self._acceptor.memory(partition).floor
-        return self._ring.copies == 1 and floor.merged(own) != floor
 
     def _may_lose(self, partition: int) -> bool:
         return self._ring.copies == 1 or partition in self._accepts_loss
@@ -251,6 +256,7 @@ class VoteRecovery:
         keys = [key for key in own if key != META_KEY]
         memory = self._acceptor.memory(partition)
         page = Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
+        heir.add_current_spares(memory.floor)
         heir.add_page(self._me, b"", page)
         heir.drop_removed()
         assert heir.memory is not None
