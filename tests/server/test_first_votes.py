@@ -64,6 +64,8 @@ def test_node_votes_once_its_disk_can_store_the_note(tmp_path, disk) -> None:
 
 
 class Registers:
+    maps = ({},)
+
     is_new = True
 
     def __init__(self):
