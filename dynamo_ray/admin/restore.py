@@ -151,7 +151,7 @@ _Work = Callable[[_Batch], Coroutine[Any, Any, None]]
 
 
 class _Restorer:
-    """One run over the ordinary keys and shared values."""
+    """Restores the ordinary keys and shared values of a backup."""
 
     def __init__(
         self,

@@ -51,7 +51,7 @@ async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
 
 
 class ExactRestorer:
-    """One run over the exact keys. `roots` is the result of `roots_in`."""
+    """Restores the exact keys of a backup. `roots` is the result of `roots_in`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What a restore reports: how many keys ended up with the backup's value, and how many did not."""
+"""The report of a restore: how many keys have the backup's value, and how many do not."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dynamo_ray.core.versions.merge import merge
 
 
 class Outcome(StrEnum):
-    """What a restore does to one key. Each is a field of RestoreCounts."""
+    """The outcome of a restore for one key. Each is a field of RestoreCounts."""
 
     RESTORED = auto()
     OVERWRITTEN = auto()

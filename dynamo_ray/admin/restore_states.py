@@ -23,11 +23,11 @@ class Decision(NamedTuple):
     outcome: Outcome
     is_shared: bool
     state: bytes
-    """What the key's owners must merge."""
+    """The data that the key's owners must merge."""
 
 
 class _Contents(NamedTuple):
-    """What readers of a key see, whatever its history."""
+    """The part of a key that readers see, whatever its history."""
 
     versions: list[Version]
     shared: crdt.Value | None

@@ -30,7 +30,7 @@ FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among a process's flags in Linux
 
 
 class Run(NamedTuple):
-    """One run of a task. Processes that it forks belong to the same run."""
+    """A run of a task. Processes that it forks belong to the same run."""
 
     task: bytes
     attempt: int

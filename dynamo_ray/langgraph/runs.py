@@ -62,7 +62,7 @@ class Invocation:
 
 
 class Place(NamedTuple):
-    """Where a node runs, as its config tells."""
+    """The place where a graph's node runs, according to its config."""
 
     writer: ReferenceType[Any]
     control: Any

@@ -44,7 +44,7 @@ class Step(Enum):
 
 
 class Compaction:
-    """One compaction of a partition, run by one of its owners together with `nodes`."""
+    """A compaction of a partition, run by one of its owners together with `nodes`."""
 
     def __init__(
         self,

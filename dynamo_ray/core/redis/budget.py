@@ -36,7 +36,7 @@ class OverBudget(Refusal):
 
 
 class Budgets:
-    """What the budgets of one coordinator share.
+    """The limits that the budgets of one coordinator share.
 
     `clock` returns the CPU time in seconds. `in_next_turn` schedules a call in the event loop.
     """
