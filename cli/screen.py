@@ -82,7 +82,7 @@ TABLE_COLUMNS = (
     TableColumn("REQ/S", 7, _known(_count, "rate")),
     TableColumn("99 %", 7, _known(latency, "p99_s"), "p99_s"),
     TableColumn("BUSY", 5, _known(_share, "busy"), "busy"),
-    TableColumn("KEYS", 10, _known(_count, "keys")),
+    TableColumn("KEYS", 10, lambda row: "~" * row.keys_estimated + _known(_count, "keys")(row)),
     TableColumn("MEMORY", 6, _known(_share, "memory")),
     TableColumn("DATA", 8, _known(size, "bytes")),
     TableColumn("KEPT", 7, _known(_count, "hints")),

@@ -65,6 +65,7 @@ class MemberRow:
     zone: str = ""
     machine: str = ""
     odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
+    keys_estimated: bool = False
 
 
 class RecentLoad(NamedTuple):
@@ -244,6 +245,7 @@ def _storage_fields(node: NodeStatus) -> dict[str, Any]:
     memory, disk = node.memory, node.disk
     return place | {
         "keys": node.live_keys,
+        "keys_estimated": node.live_keys_estimated,
         "bytes": node.bytes,
         "memory": memory["used"] / memory["bound"] if memory.get("bound") else None,
         "disk": 1 - disk["free"] / disk["total"] if disk.get("total") else None,

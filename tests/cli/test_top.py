@@ -57,6 +57,14 @@ def test_top_fits_terminal_and_reports_down_node(nodes: int, width: int, height:
     assert row.split()[1] == "down" and "━" in row
 
 
+def test_top_marks_an_estimated_number_of_keys() -> None:
+    history = History()
+    nodes = node("n1", live_keys=7000, live_keys_estimated=True), node("n2", live_keys=8000)
+    history.add(reading(1000.0, *nodes))
+    shown = " ".join(lines_of(history, 120, 40))
+    assert " ~7,000" in shown and " 8,000" in shown
+
+
 def test_top_in_tiny_terminal_keeps_summary_sentence() -> None:
     shown = lines_of(history_of(30), 40, 6)
     assert len(shown) <= 6 and max(map(len, shown)) <= 40

@@ -136,7 +136,7 @@ const COLUMNS = [  // [heading, cell text, outlier metric, hidden on narrow scre
   ["99 % within", row => dash(row.p99_s, one => latency(one).join(" ")), "p99_s"],
   ["Busy", row => dash(row.busy, share), "busy"],
   ["Fsync", row => dash(row.fsync_s, one => latency(one).join(" ")), "fsync_s", true],
-  ["Keys", row => dash(row.keys, brief), "", true],
+  ["Keys", row => (row.keys_estimated ? "~" : "") + dash(row.keys, brief), "", true],
   ["Data", row => dash(row.bytes, size), "", true],
   ["Memory", row => dash(row.memory, share), "", true],
   ["Disk", row => dash(row.disk, share), "", true],
