@@ -160,18 +160,26 @@ async def restore(
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.restore import restore as run_restore
+    from dynamo_ray.admin.restore_selection import described
 
     folder, found = await asyncio.to_thread(opened, backup)
     name = name or name_of(target)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
     how = OVERWRITING if overwrite else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
+    start = key_bytes(prefix or "")
+    if start:
+        selection, warning = await asyncio.to_thread(described, folder, found, start)
+        render.log(selection)
+        if warning:
+            render.log(warning, "yellow")
+    if found.exact_lost:
+        plan += "; the backup lacks some exact keys"
     if change.dry_run:
         render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):
         return
     internals = await asyncio.to_thread(internals_of, name)
-    start = key_bytes(prefix or "")
     with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
         done = await run_restore(
             internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start
@@ -180,7 +188,7 @@ async def restore(
         fields = {"schema": "dynamo_ray.backup.restore/1", "backup": found.name, "cluster": name}
         asked = {"dry_run": change.dry_run, "overwrite": overwrite, "prefix": prefix or ""}
         render.show_json({**fields, **asked, **done.to_dict(), "advice": done.advice(WAY_BACK)})
-    _report(name, found, done, overwrite)
+    _report(name, found, done)
     if prefix and not done.selected:
         text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
         raise CommandError(Exit.NOT_FOUND, f"{text}; check the prefix, or use another backup")
@@ -197,7 +205,7 @@ def internals_of(name: str) -> ClusterInternals:
     return found
 
 
-def _report(name: str, backup: Backup, done: RestoreResult, overwrite: bool) -> None:
+def _report(name: str, backup: Backup, done: RestoreResult) -> None:
     is_dry_run = done.comparison is not None
     kinds = {"keys": done.ordinary, "shared values": done.shared}
     kinds |= {"exact keys": done.exact.counts} if done.exact else {}
@@ -206,13 +214,11 @@ def _report(name: str, backup: Backup, done: RestoreResult, overwrite: bool) -> 
         if numbers:
             told = ", ".join(f"{count:,} {what}" for what, count in numbers.items())
             render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
-    if overwrite and not done.exact:
-        render.log("exact keys: the backup has none, so they stay as they are")
-    if done.not_restored:
-        render.log(done.advice(WAY_BACK), "yellow")
+    if advice := done.advice(WAY_BACK):
+        render.log(advice, "yellow")
     if is_dry_run:
         render.log(UNCHANGED)
-    elif not done.not_restored and not done.behind and done.selected:
+    elif not advice and not done.behind and done.selected:
         render.log(f"restored {backup.name} into {name}", "green")
     if done.behind:
         raise CommandError(
@@ -230,6 +236,7 @@ def _backup_as_json(backup: Backup) -> dict[str, Any]:
         **asdict(backup.counts),
         "exact_keys": backup.exact_keys,
         "exact_lost": backup.exact_lost,
+        "exact_skipped": backup.exact_skipped,
         "origin": asdict(backup.origin),
     }
 
@@ -247,6 +254,7 @@ def _row(one: Listed) -> tuple[str, ...]:
 def _sizes(backup: Backup) -> str:
     counts = backup.counts
     exact = f"{backup.exact_keys:,} exact keys, " if backup.exact_keys else ""
+    exact += "made without exact keys, " * backup.exact_skipped
     return (
         f"{counts.keys:,} keys, {counts.values:,} values, {counts.tombstones:,} tombstones, {exact}"
         f"{render.size(backup.bytes)}"

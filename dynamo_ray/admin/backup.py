@@ -70,7 +70,7 @@ async def create(
             writing = _BackupWriter(reader, values, new, on_progress)
             await writing.run()
             origin = _origin(reader, created_ms, version)
-        return await asyncio.to_thread(new.finish, origin, sorted(writing.lost))
+        return await asyncio.to_thread(new.finish, origin, sorted(writing.lost), not exact)
 
 
 def listing(where: str) -> list[Listed]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,7 +23,13 @@ from dynamo_ray.admin.backup import OnProgress, verify
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
-from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult, RestoreResult
+from dynamo_ray.admin.restore_report import (
+    NO_EXACT_KEYS,
+    DryRunCounts,
+    ExactRestoreResult,
+    RestoreResult,
+    lacking_in,
+)
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
@@ -107,13 +114,16 @@ async def restore(
         nodes = stack.enter_context(closing(peer_connections(cluster)))
         restorer = _Restorer(nodes, settings, source, on_progress, dry_run)
         if not overwrite and not backup.exact_files:
-            return await restorer.run()
+            return replace(await restorer.run(), lacking=lacking_in(backup))
         session, reader = await stack.enter_async_context(_as_client(cluster, backup))
         done = await restorer.run(reader if overwrite else None)
+        done.lacking = lacking_in(backup)
         if backup.exact_files:
-            values = Values(session)
-            exact = ExactRestorer(source, roots, reader, values, on_progress, overwrite, dry_run)
-            done.exact = await exact.run()
+            done.exact = await ExactRestorer(
+                source, roots, nodes, reader, Values(session), on_progress, overwrite, dry_run
+            ).run()
+        elif not done.lacking and await reader.exact_keys():
+            done.lacking = NO_EXACT_KEYS  # earlier releases did not record --no-exact
         return done
 
 

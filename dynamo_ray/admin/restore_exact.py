@@ -13,9 +13,12 @@ from dynamo_ray import runtime
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.composites import composite_of_part, composite_of_root, tracks_parts
 from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
+from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
+from dynamo_ray.admin.restore_selection import own_prefix, quoted, selects
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
+from dynamo_ray.admin.tombstones import versions_of
 from dynamo_ray.client.exact_operations import ExactResult
 from dynamo_ray.errors import BackupRefusedError, BadRequestError
 
@@ -36,12 +39,12 @@ async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
                 roots[composite] = key
             elif key.startswith(source.prefix) and (composite := composite_of_part(key)):
                 touched.add(composite)
-    if cut := [x for x in map(roots.get, touched) if x and not x.startswith(source.prefix)]:
+    if cut := [x for x in map(roots.get, touched) if x and not selects(source.prefix, x)]:
         raise BadRequestError(
             "the prefix selects only a part of a first_seen set or of LangGraph's data, so nothing"
-            f" was restored; select all of it with the prefix {min(cut).decode(errors='replace')!r}"
+            f" was restored; select all of it with the prefix {quoted(own_prefix(min(cut)))}"
         )
-    is_selected = any(root.startswith(source.prefix) for root in roots.values())
+    is_selected = any(selects(source.prefix, root) for root in roots.values())
     if overwrite and source.backup.exact_lost and is_selected:
         raise BackupRefusedError(
             "the backup lacks some exact keys, so its first_seen sets and LangGraph data may be"
@@ -57,6 +60,7 @@ class ExactRestorer:
         self,
         source: Source,
         roots: dict[bytes, bytes],
+        nodes: NodeConnections,
         reader: Reader,
         values: Values,
         on_progress: OnProgress,
@@ -64,6 +68,7 @@ class ExactRestorer:
         dry_run: bool,
     ) -> None:
         self._source, self._roots, self._reader, self._values = source, roots, reader, values
+        self._nodes = nodes
         self._on_progress, self._overwrite, self._dry_run = on_progress, overwrite, dry_run
         self._done, self._bytes = ExactRestoreResult(), 0
         self._rewound: set[bytes] = set()  # the roots that are overwritten
@@ -95,7 +100,7 @@ class ExactRestorer:
         return [
             row
             for key, row in rows.items()
-            if self._root_of(key).startswith(self._source.prefix)
+            if selects(self._source.prefix, self._root_of(key))
             and (composite_of_root(key) is not None) == are_roots
         ]
 
@@ -103,24 +108,30 @@ class ExactRestorer:
         for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
             if self._is_same(row, found) and tracks_parts(row.key):
                 continue
-            is_kept = self._has_expired(row) and found.version >= row.version
-            (self._left_alone if is_kept else self._rewound).add(row.key)
+            (self._left_alone if self._is_taken(row, found) else self._rewound).add(row.key)
 
-    async def _look_at_partition(self, partition: int, saved: Collection[bytes]) -> set[bytes]:
-        """Handle the keys that the backup lacks. Return those of `saved` that have a tombstone."""
-        deleted: set[bytes] = set()
+    async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
+        """Handle the keys that the backup lacks.
+
+        In a dry run, return those of `saved` that the owners would refuse because of a tombstone.
+        """
+        deleted: list[bytes] = []
         if not self._overwrite and not (self._dry_run and saved):
-            return deleted  # the owners refuse to restore those
+            return set()
         async for page in liveness_of(self._reader, self._values, partition):
-            deleted.update(key for key, is_live in page.items() if not is_live and key in saved)
+            deleted += [key for key, is_live in page.items() if not is_live and key in saved]
             if self._overwrite:
                 await self._count_unsaved([x for x in page if page[x] and x not in saved])
-        return deleted
+        if not self._dry_run:
+            return set()
+        # In another cluster, a tombstone may have a lower version than the backup's value.
+        versions = await versions_of(self._nodes, partition, deleted)
+        return {x for x in deleted if x not in versions or versions[x] >= saved[x].version}
 
     async def _count_unsaved(self, keys: Sequence[bytes]) -> None:
         roots = {key: self._root_of(key) for key in keys}
         surplus = [key for key, root in roots.items() if root in self._rewound]
-        selected = sum(root.startswith(self._source.prefix) for root in roots.values())
+        selected = sum(selects(self._source.prefix, root) for root in roots.values())
         self._done.counts.add(Outcome.DELETED, len(surplus))
         self._done.counts.add(Outcome.ONLY_IN_CLUSTER, selected - len(surplus))
         if not self._dry_run:
@@ -128,7 +139,11 @@ class ExactRestorer:
 
     async def _restore(self, rows: Sequence[ExactRow], deleted: Collection[bytes]) -> None:
         held = dict(zip(rows, await self._values.get([row.key for row in rows]), strict=True))
-        wanted = [row for row in rows if self._root_of(row.key) not in self._left_alone]
+        wanted = [
+            row
+            for row, found in held.items()
+            if self._root_of(row.key) not in self._left_alone and not self._is_taken(row, found)
+        ]
         # This kind of write comes first even in an overwrite. It takes a key far beyond the version
         # in the backup, which clients may know from another cluster.
         older = [row for row in wanted if held[row].version < row.version]
@@ -160,10 +175,14 @@ class ExactRestorer:
         await self._values.restore([row._replace(version=one.version + 1) for row, one in held])
 
     def _must_force(self, row: ExactRow, found: ExactResult) -> bool:
-        if row.key in self._rewound:
+        # A root's lifetime starts anew, so that of its parts must, or it would outlive them.
+        if row.key in self._rewound or (row.left_ms and self._root_of(row.key) in self._rewound):
             return True
-        # A lease that has run out must not take a lock from its present holder.
         return not self._is_same(row, found) and not self._has_expired(row)
+
+    def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
+        """Return whether writing the row would give a held lock to a lease that has run out."""
+        return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:
         is_live = found.value is not None
@@ -180,7 +199,9 @@ class ExactRestorer:
     def _is_same(self, row: ExactRow, found: ExactResult) -> bool:
         if found.value != row.value or bool(found.left_ms) != bool(row.left_ms):
             return False
-        return found.version == row.version or found.left_ms >= SHORTENED * self._left_ms(row)
+        # An earlier restore has given the key the whole lifetime that it had left at the backup.
+        is_as_long = SHORTENED * self._left_ms(row) <= found.left_ms <= row.left_ms
+        return found.version == row.version or is_as_long
 
     def _has_expired(self, row: ExactRow) -> bool:
         """Return whether the value would have expired by now. A part lasts as long as its root."""

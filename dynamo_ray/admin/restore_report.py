@@ -7,6 +7,23 @@ from enum import StrEnum, auto
 from typing import Any
 
 from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.storage.archive import Backup
+
+NO_EXACT_KEYS = (
+    "the backup has no exact keys, so those in the cluster are not taken back; if they are part of"
+    " the mistake, use a backup that has them"
+)
+
+
+def lacking_in(backup: Backup) -> str:
+    """Return a sentence on the data that a backup is known to lack, or "" if it is complete."""
+    if backup.exact_skipped:
+        what = "was made without exact keys"
+    elif backup.exact_lost:
+        what = f"lacks the exact keys of {len(backup.exact_lost):,} of its partitions"
+    else:
+        return ""
+    return f"the backup {what}, so those are not restored; if you need them, use another backup"
 
 
 class Outcome(StrEnum):
@@ -95,7 +112,7 @@ class ExactRestoreResult:
 
 @dataclass(slots=True)
 class RestoreResult:
-    """The report of a restore or of its dry run. Check `not_restored` after undoing a mistake."""
+    """The report of a restore or of its dry run. Its `advice()` says what was not restored."""
 
     keys: int
     """The number of the backup's ordinary keys that were selected, including shared values."""
@@ -107,6 +124,8 @@ class RestoreResult:
     """None if the backup has no exact keys."""
     ordinary: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
     shared: RestoreCounts = field(default_factory=RestoreCounts, compare=False)
+    lacking: str = field(default="", compare=False)
+    """A warning if the backup lacks exact keys, which no count includes. Otherwise empty."""
 
     @property
     def selected(self) -> int:
@@ -122,12 +141,12 @@ class RestoreResult:
     def advice(self, option: str = "overwrite=True") -> str:
         """Return a sentence that says how to restore the remaining keys, or "" if none remain."""
         if not self.not_restored:
-            return ""
+            return self.lacking
         keys = "1 key" if self.not_restored == 1 else f"{self.not_restored:,} keys"
         return (
             f"a restore keeps later changes, so it leaves {keys} different from the backup; to undo"
             f" those changes, restore with {option}"
-        )
+        ) + f". Also, {self.lacking}" * bool(self.lacking)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the report as plain values, for JSON."""

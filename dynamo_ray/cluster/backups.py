@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
 from dynamo_ray.admin.restore import restore as run_restore
+from dynamo_ray.admin.restore_selection import described, is_thread_or_set
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.connecting import Way, credentials_of, open_async
 from dynamo_ray.core.release import VERSION
@@ -47,15 +48,17 @@ def restore(
     dry_run: bool,
 ) -> RestoreResult:
     folder, backup = backups.opened(_uri_of("backup", uri))
+    if is_thread_or_set(prefix) and (warning := described(folder, backup, prefix)[1]):
+        _log.warning("%s", warning)
     done = _run_interruptibly(
         run_restore(cluster, folder, backup, _ignore, dry_run, overwrite=overwrite, prefix=prefix)
     )
     if prefix and not done.selected:
         raise BackupNotFoundError(
-            f"no key in {backup.name} begins with {prefix!r}, so nothing was restored; check the"
-            " prefix, or use another backup"
+            f"no key in {backup.name} begins with {prefix!r}, so nothing was restored;"
+            f" {done.lacking or 'check the prefix, or use another backup'}"
         )
-    if done.not_restored and not dry_run:
+    if done.advice() and not dry_run:
         _log.warning("%s", done.advice())
     return done
 

@@ -93,6 +93,8 @@ class Backup:
     exact_files: dict[int, FileSeal] = field(repr=False, default_factory=dict)
     exact_lost: list[int] = field(default_factory=list)
     """Partitions whose exact keys are not in the backup because the cluster had lost them."""
+    exact_skipped: bool = False
+    """True if it was made without exact keys on request. Releases before 0.7 do not record that."""
 
     @property
     def bytes(self) -> int:
@@ -141,7 +143,9 @@ class BackupWriter:
         if seal is not None:
             self._exact_files[partition] = seal
 
-    def finish(self, origin: Origin, exact_lost: Sequence[int] = ()) -> Backup:
+    def finish(
+        self, origin: Origin, exact_lost: Sequence[int] = (), exact_skipped: bool = False
+    ) -> Backup:
         counts = BackupCounts()
         for one in self._counts.values():
             counts = counts.plus(one)
@@ -157,9 +161,11 @@ class BackupWriter:
             content["exact_files"] = format_seals(self._exact_files)
         if exact_lost:
             content["exact_lost"] = list(exact_lost)
+        if exact_skipped:
+            content["exact_skipped"] = True
         write_sealed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
-        return Backup(self.name, origin, counts, files, exact_files, list(exact_lost))
+        return Backup(self.name, origin, counts, files, exact_files, [*exact_lost], exact_skipped)
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
@@ -206,7 +212,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
             files = parse_seals(content["files"], origin.partitions, path)
             exact_files = parse_seals(content.get("exact_files", {}), origin.partitions, path)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
-        return Backup(name, origin, counts, files, exact_files, lost)
+        skipped = bool(content.get("exact_skipped"))
+        return Backup(name, origin, counts, files, exact_files, lost, skipped)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"

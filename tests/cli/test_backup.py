@@ -122,6 +122,39 @@ def test_a_cluster_handle_backs_up_and_restores(
         assert client.get("k").value == b"oops"
         assert not cluster.restore(where, overwrite=True, prefix="k").not_restored
         assert client.get("k").value == b"good"
+        caplog.clear()
+        assert cluster.restore(where).lacking and "made without exact keys" in caplog.text
+        client.exact.put_many({"langgraph/head/t1": b"", "langgraph/head/t10": b""})
+        cluster.restore(cluster.backup(tmp_path), prefix="langgraph/head/t1", dry_run=True)
+        assert "use the prefix 'langgraph/head/t1/'" in caplog.text
+
+
+def test_restore_shows_what_it_selects_and_what_the_backup_lacks(
+    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
+) -> None:
+    inside("fragile", fragile)
+    one, other = "langgraph/head/t1", "langgraph/head/t10"
+    dr("put", "k", "good")
+    for key in (one, other):
+        dr("put", "--exact", key, "good")
+    whole, partial = (
+        dr("backup", "create", str(tmp_path), *options).out.decode().strip()
+        for options in ((), ("--no-exact",))
+    )
+    for key in (one, other):
+        dr("put", "--exact", key, "oops")
+
+    done = dr("backup", "restore", partial, "--overwrite", "--yes", "--json")
+    assert "made without exact keys, so" in done.err and done.json["advice"] == done.json["lacking"]
+    assert not any(line.startswith("restored") for line in done.err.splitlines())
+
+    undo = ("backup", "restore", whole, "--overwrite", "--prefix")
+    asked = dr(*undo, one)
+    assert asked.code == 2 and f"2 of the backup's keys: '{one}', '{other}'" in asked.err
+    assert f"use the prefix '{one}/'" in asked.err
+    done = dr(*undo, f"{one}/", "--yes")
+    assert done.code == 0 and f"1 of the backup's keys: '{one}'\n" in done.err
+    assert [dr("get", "--exact", key).out for key in (one, other)] == [b"good", b"oops"]
 
 
 def test_ctrl_c_cancels_a_restore_from_python() -> None:

@@ -36,7 +36,7 @@ def test_an_overwritten_thread_is_as_in_the_backup_and_can_be_continued(mistake,
                 await grow(saver, "t", 8)
             await step(saver, "other", number=2)
 
-            with pytest.raises(BadRequestError, match="prefix 'langgraph/head/t'"):
+            with pytest.raises(BadRequestError, match="prefix 'langgraph/head/t/'"):
                 await site.restore(overwrite=True, prefix=b"langgraph/data/")
             await site.predicted(overwrite=True, prefix=b"langgraph/head/t")
             assert await contents(saver) == saved and await stored_keys(saver) == keys

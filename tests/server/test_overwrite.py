@@ -340,41 +340,116 @@ def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out
     async def scenario(site: Site) -> None:
         exact = site.client.exact
         await exact.put("forever", b"v")
-        await exact.put_many({"shortened": b"v", "running": b"v"}, ttl_s=1000)
+        await exact.put_many(dict.fromkeys(["shortened", "extended", "running"], b"v"), ttl_s=1000)
         await exact.put("lock", b"old holder", ttl_s=2)
         await site.back_up()
         await exact.put_many({"forever": b"v", "shortened": b"v"}, ttl_s=20)
+        await exact.renew("extended", ttl_s=5000)
         await asyncio.sleep(3)
         await exact.put("lock", b"new holder", if_absent=True, ttl_s=20)
-        counts = Counts(overwritten=2, present=1, only_in_cluster=1)
+        counts = Counts(overwritten=3, present=1, only_in_cluster=1)
         assert (await site.predicted(overwrite=True))[2] == counts
-        found = await exact.get_many(["forever", "shortened", "lock"])
+        found = await exact.get_many(["forever", "shortened", "extended", "lock"])
         assert found["forever"].left_s is None and (found["shortened"].left_s or 0) > 900
+        assert 900 < (found["extended"].left_s or 0) <= 1000
         assert found["lock"].value == b"new holder"
+        assert (await site.predicted(overwrite=True))[2] == Counts(present=4, only_in_cluster=1)
+
+    story(scenario)
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_a_lease_that_ran_out_takes_no_lock_in_another_cluster(
+    story: Any, tmp_path: Path, overwrite: bool
+) -> None:
+    async def scenario(site: Site) -> None:
+        for _ in range(3):
+            await site.client.exact.put("lock", b"old holder", ttl_s=2)
+        await site.back_up()
+        await asyncio.sleep(3)
+        async with Loopback(tmp_path / "b", 3, settings=SMALL) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            await other.client.exact.put("lock", b"new holder", if_absent=True, ttl_s=100)
+            counts = Counts(only_in_cluster=1) if overwrite else Counts(without_value=1)
+            assert (await other.predicted(overwrite=overwrite))[2] == counts
+            found = await other.client.exact.get("lock")
+            assert (found.value, found.version) == (b"new holder", 1)
+
+    story(scenario)
+
+
+def test_a_dry_run_tells_older_from_newer_tombstones(story: Any, tmp_path: Path) -> None:
+    writes = {"older": 1, "equal": 2, "newer": 3}
+
+    async def scenario(site: Site) -> None:
+        for _ in range(3):
+            await site.client.exact.put_many(dict.fromkeys(writes, b"good"))
+        await site.back_up()
+        async with Loopback(tmp_path / "b", 3, settings=SMALL) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            for key, count in writes.items():
+                for _ in range(count):
+                    await other.client.exact.put(key, b"other")
+                await other.client.exact.delete(key)
+            await cluster.kill_node(cluster.owners_of(b"older")[0])
+            assert (await other.predicted())[2] == Counts(restored=1, stay_deleted=2)
+
+    story(scenario)
+
+
+def test_an_overwritten_root_does_not_outlive_its_parts(story: Any) -> None:
+    root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
+
+    async def scenario(site: Site) -> None:
+        exact = site.client.exact
+        await exact.put_many({root: b"good", part: b"good"}, ttl_s=60)
+        await site.back_up()
+        await exact.put(root, b"oops", ttl_s=60)
+        await asyncio.sleep(10)
+        await site.predicted(overwrite=True)
+        assert all((one.left_s or 0) > 55 for one in (await exact.get_many([root, part])).values())
+
+    story(scenario)
+
+
+def test_a_restore_says_that_the_backup_lacks_exact_keys(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        await site.client.put("k", b"good", w=3)
+        await site.back_up()
+        assert not (await site.restore(overwrite=True)).advice()
+        await site.client.exact.put("k", b"oops")
+        assert not (await site.restore()).advice()
+        assert "has no exact keys" in (await site.restore(overwrite=True)).advice()
+        await site.back_up()
+        reseal(site.where, exact_lost=[0])
+        for overwrite in (False, True):
+            assert "of 1 of its partitions" in (await site.restore(overwrite=overwrite)).advice()
 
     story(scenario)
 
 
 @pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
-@pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours"])
+@pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
 def test_a_set_of_first_seen_goes_back_as_a_whole(story: Any, mistake: str, prefix: bytes) -> None:
     async def scenario(site: Site) -> None:
         exact = site.client.exact
         for key in "abc":
             await exact.first_seen([key], name="ours")
-            await exact.first_seen([key], name="theirs")
+            await exact.first_seen([key], name="ours2")
         await site.back_up()
         if "forget" in mistake:
             await exact.forget_seen("ours")
         for key in "de" * ("claim" in mistake):
             await exact.first_seen([key], name="ours")
-        await exact.first_seen(["d"], name="theirs")
+        await exact.first_seen(["d"], name="ours2")
         before = (await exact.get("dynamo-ray:first-seen:id:ours")).version
         await site.predicted(overwrite=True, prefix=prefix)
         assert (await exact.get("dynamo-ray:first-seen:id:ours")).version > before + VERSION_GAP
         assert await exact.first_seen([*"abcde"], name="ours") == [False] * 3 + [True] * 2
         assert await exact.first_seen([*"abcde"], name="ours") == [False] * 5
-        assert await exact.first_seen([*"cd"], name="theirs") == [False, not prefix]
+        assert await exact.first_seen([*"cd"], name="ours2") == [False, not prefix]
 
     story(scenario)
 
@@ -428,7 +503,7 @@ def test_a_restore_that_would_leave_a_set_incomplete_is_refused(story: Any) -> N
         await site.client.put("k", b"good", w=3)
         await site.back_up()
         await site.client.put("k", b"oops", w=3)
-        with pytest.raises(BadRequestError, match="prefix 'dynamo-ray:first-seen:id:ours'"):
+        with pytest.raises(BadRequestError, match="prefix 'dynamo-ray:first-seen:id:ours/'"):
             await site.restore(overwrite=True, prefix=b"dynamo-ray:first-seen:log:")
         reseal(site.where, exact_lost=[0])
         with pytest.raises(BackupRefusedError, match="may be incomplete"):

@@ -1,0 +1,69 @@
+"""Decides which of a backup's keys a prefix selects, and describes them before a restore."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Iterator
+
+from dynamo_ray.admin.composites import SET_ROOT, composite_of_part, composite_of_root
+from dynamo_ray.errors import BackupRefusedError
+from dynamo_ray.storage import archive
+from dynamo_ray.storage.archive import Backup
+from dynamo_ray.storage.disk import Folder
+from dynamo_ray.storage.errors import StorageError
+
+EXAMPLES = 5
+
+
+def is_thread_or_set(key: bytes) -> bool:
+    """Return whether an exact key is the root of a LangGraph thread or of a set of `first_seen`."""
+    return key.startswith(SET_ROOT) or composite_of_root(key) == key
+
+
+def own_prefix(key: bytes) -> bytes:
+    """Return the longest prefix that selects an exact key.
+
+    A thread or set counts as a folder, so that `t1/` selects `t1` without `t10`.
+    """
+    return key + b"/" if is_thread_or_set(key) else key
+
+
+def selects(prefix: bytes, key: bytes) -> bool:
+    """Return whether `prefix` selects an exact key."""
+    return key.startswith(prefix) or (prefix[:-1] == key and prefix == own_prefix(key))
+
+
+def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
+    """Return a sentence on what `prefix` selects, and a warning or "".
+
+    The warning is for a prefix that names one thread or set, but selects others too. Raises
+    BackupRefusedError if a file of the backup is damaged.
+    """
+    count, first = 0, list[bytes]()
+    try:
+        for key in _selected(folder, backup, prefix):
+            count += 1
+            insort(first, key)
+            del first[EXAMPLES:]
+    except StorageError as error:
+        raise BackupRefusedError(str(error)) from error
+    names = ", ".join(map(quoted, first)) + ", …" * (count > EXAMPLES)
+    text = f"the prefix selects {count:,} of the backup's keys{': ' * bool(count)}{names}"
+    if count < 2 or first[0] != prefix or not is_thread_or_set(prefix):
+        return text, ""
+    advice = f"to restore only that one, use the prefix {quoted(own_prefix(prefix))}"
+    return text, f"{quoted(prefix)} also selects threads or sets with longer names; {advice}"
+
+
+def quoted(key: bytes) -> str:
+    return repr(key.decode(errors="replace"))
+
+
+def _selected(folder: Folder, backup: Backup, prefix: bytes) -> Iterator[bytes]:
+    for partition in backup.files:
+        keys = archive.read_file(folder, backup, partition).keys
+        yield from (key for key in keys if key.startswith(prefix))
+    for partition in backup.exact_files:
+        for row in archive.read_exact_file(folder, backup, partition):
+            if selects(prefix, row.key) and composite_of_part(row.key) is None:
+                yield row.key

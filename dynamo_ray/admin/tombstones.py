@@ -1,0 +1,41 @@
+"""Reads the version numbers of deleted exact keys, which neither a get nor a listing shows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_ray.admin.exact import parts_of
+from dynamo_ray.admin.node_connections import NodeConnections
+from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate
+
+
+async def versions_of(
+    nodes: NodeConnections, partition: int, keys: Sequence[bytes]
+) -> dict[bytes, int]:
+    """Return the versions of these keys of a partition; 0 for a key whose tombstone is gone.
+
+    `nodes` needs member credentials. A key is left out if no owner answers for it, as owners of
+    releases before 0.7 cannot.
+    """
+    found: dict[bytes, int] = {}
+    for node in nodes.ring.owners(partition):
+        left = [key for key in keys if key not in found]
+        record = nodes.placement.view.nodes().get(node)
+        if not left or record is None or published_level(record) < Level.REDIS:
+            continue
+        await nodes.reach([node])
+        for part in parts_of(left, [*map(len, left)]):
+            count = len(part)
+            nothing, kinds = [None] * count, [int(Kind.INSPECT)] * count
+            message = Operate(
+                part, [partition] * count, kinds, nothing, nothing, [0] * count, [b""] * count
+            )
+            reply = await nodes.ask_owner(node, nodes.ring.epoch_of(partition), message)
+            if not isinstance(reply, ExactDone):
+                break
+            for key, content in zip(part, reply.values, strict=True):
+                if content:
+                    found[key] = decode_content(content).version
+    return found

@@ -1,0 +1,20 @@
+"""Tests that a backup which release 0.7 made with --no-exact is restored. Never regenerate it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.server.loopback import Loopback, run
+from tests.server.test_backup import SMALL, restored
+
+FIXTURES = Path(__file__).parent / "no_exact"
+
+
+def test_backup_without_exact_keys_is_restored_with_a_warning(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
+            done = await restored(cluster, next(FIXTURES.iterdir()))
+            assert "made without exact keys" in done.advice()
+            assert (await (await cluster.connect()).get("k")).value == b"v"
+
+    run(scenario())
