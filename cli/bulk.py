@@ -167,11 +167,14 @@ def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Sour
     limits = connection.client.session.settings.limits
     bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
     form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
-    keys = tuple(filter(None, map(_column_name, rows.key or ())))
+    keys = tuple(dict.fromkeys(filter(None, map(_column_name, rows.key or ()))))
     columns = Columns(
         next(iter(keys), None), _column_name(rows.value), exact=exact, more_keys=keys[1:]
     )
-    return open_source(path, form, columns, bounds)
+    source = open_source(path, form, columns, bounds)
+    if len(keys) > 1:  # of a repeated option, users may expect only the last to count
+        source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
+    return source
 
 
 def _column_name(name: str | None) -> str | None:

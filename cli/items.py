@@ -106,7 +106,7 @@ class Columns:
         names = [*names, *(name for name in self.partition if name not in names)]
         keys: list[str] = []
         for wanted in self.keys:
-            is_list = "," in wanted and not _matches(wanted, names)
+            is_list = "," in wanted and not is_name(wanted, names)
             parts = wanted.split(",") if is_list else [wanted]
             keys += [_match_column(part, names, has_paths) for part in parts]
         value = self.value and _match_column(self.value, names, has_paths)
@@ -124,6 +124,11 @@ class Columns:
 
 class UnknownColumnError(UsageError):
     """Raised if an input has no column of the name that the user gave."""
+
+
+def is_name(wanted: str, names: Sequence[str]) -> bool:
+    """Return whether `wanted` is one of `names`, and so neither a path nor a list of fields."""
+    return f"{wanted}_base64" in names or bool(_matches(wanted, names))
 
 
 def _matches(wanted: str, names: Sequence[str]) -> list[str]:
@@ -193,10 +198,11 @@ class Number:
 
 @dataclass(frozen=True, slots=True)
 class JsonText:
-    """A cell that is declared to be JSON. Within a row it is nested, not quoted as a string."""
+    """A cell that is declared to be JSON, so that a path may lead into it."""
 
     text: str
     value: Any
+    is_nested: bool  # whether a row holds it as JSON, and not as a string
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +338,7 @@ class Converter:
         if isinstance(value, Number):
             return value.text
         if isinstance(value, JsonText):
-            return self._verbatim_json(value.value)
+            return self._verbatim_json(value.value if value.is_nested else value.text)
         if isinstance(value, float) and not math.isfinite(value):
             self._row_notes.add(NON_FINITE_NOTE)
             return "null"

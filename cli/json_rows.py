@@ -27,6 +27,7 @@ from .items import (
     Number,
     SizeLimits,
     Unreadable,
+    is_name,
     lookup,
     printable,
 )
@@ -35,6 +36,7 @@ from .typed_json import (
     DYNAMODB,
     DYNAMODB_TYPES,
     MONGODB,
+    WRAPPED,
     dynamodb_item,
     is_dynamodb_change,
     mongodb_value,
@@ -104,6 +106,9 @@ class JsonSource(TextSource):
         self._converter = Converter(columns, bounds, self.notes)
         self._decoder = Decoder()
         self._has_rows = False
+        # Options such as a.b or a,b may be a field's name. The first row that is loaded decides.
+        self._ambiguous = [x for x in (*columns.keys, columns.value) if x and {*x} & {*".,"}]
+        self._are_names: dict[str, bool] = {}
 
     def __iter__(self) -> Iterator[BulkInput]:
         number, is_empty = 0, True
@@ -224,15 +229,35 @@ class JsonSource(TextSource):
             if name not in row and name not in columns.partition and not _has(row, name):
                 yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
                 return
-        item = self._converter.item(where, row, None if export else coded)
-        if isinstance(item, Item) and (export or (is_whole and has_no_number)):
-            self.notes[export or NON_FINITE_NOTE] += 1
+        is_as_written = export in ("", WRAPPED)
+        item = self._converter.item(where, row, coded if is_as_written else None)
+        if isinstance(item, Item):
+            if why := self._other_meaning(row):
+                yield Refusal(where, why)
+                return
+            if is_as_written and is_whole and has_no_number:
+                self.notes[NON_FINITE_NOTE] += 1
+            if export:
+                self.notes[export] += 1
         yield item
+
+    def _other_meaning(self, row: dict[str, Any]) -> str:
+        """Return the reason to refuse a row in which an option changes its meaning, or else ""."""
+        for wanted in self._ambiguous:
+            found = is_name(wanted, list(row))
+            if self._are_names.setdefault(wanted, found) != found:
+                has, had = ("a", "lack") if found else ("no", "have")
+                return (
+                    f"the row has {has} field named {wanted!r}, which earlier rows {had}; "
+                    "load the two kinds of rows separately"
+                )
+        return ""
 
     def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
         """Return a row of DynamoDB or MongoDB as plain values, with the note that says so.
 
-        Other rows are returned as they are, and so are rows whose key is a path to a type's name.
+        Other rows are returned as they are. So are rows whose key is a path to a type's name, and
+        documents whose key is one plain field, which programs have always got with their wrappers.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:
@@ -243,8 +268,12 @@ class JsonSource(TextSource):
         if None in after and None not in before:
             is_below_item = export == DYNAMODB and None not in self._key_of({"Item": plain})
             return ({"Item": plain}, export) if is_below_item else (row, "")
-        is_export = export == DYNAMODB or "_id" in row or before != after
-        return (plain, export) if is_export else (row, "")
+        if export == DYNAMODB or before != after:
+            return plain, export
+        if "_id" not in row:
+            return row, ""
+        keys = self._columns_of(row).keys
+        return (row, WRAPPED) if len(keys) == 1 and is_name(keys[0], list(row)) else (plain, export)
 
     def _key_of(self, row: dict[str, Any]) -> list[Any]:
         return [lookup(row, name) for name in self._columns_of(row).keys]

@@ -21,6 +21,7 @@ class WriterMetadata:
             k.decode(errors="replace"): v.decode(errors="replace") for k, v in pairs.items()
         }
         self.is_duckdb = created_by.startswith("DuckDB")
+        self.is_fastparquet = created_by.startswith("fastparquet")
         self.is_spark = any(name.startswith(SPARK) for name in self._pairs)
         self.is_hive = not self.is_spark and any(n.startswith("writer.") for n in self._pairs)
         # Older Arrow writes INT96 times before 1970 with a negative time of day.

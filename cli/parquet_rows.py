@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import struct
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -57,7 +58,7 @@ class ParquetSource(Source):
                 Exit.FAILED,
                 f"{opened.name} cannot be read: not a Parquet file; name its format with --format",
             )
-        self._stored_schema: pa.Schema | None = None  # only if it has 128-bit integers
+        self._stored_schema: pa.Schema | None = None
         with ExitStack() as on_failure:
             try:
                 whole = opened.seekable()
@@ -89,6 +90,8 @@ class ParquetSource(Source):
     def _prepare(self, columns: Columns, bounds: SizeLimits) -> None:
         metadata, names = self._file.metadata.metadata or {}, self._file.schema_arrow.names
         writer = WriterMetadata(metadata, self._file.metadata.created_by or "")
+        if self._stored_schema is None:
+            self._stored_schema = _schema_in(metadata, names)
         if writer.is_malformed:
             self.notes[UNREADABLE] = 0
         columns.check_unique(names)
@@ -134,7 +137,7 @@ class ParquetSource(Source):
         for at, field in enumerate(self._file.schema_arrow):
             count = len(_primitives(field.type))
             declared = writer.spark_types.get(field.name, [])
-            if self._stored_schema is not None:
+            if self._stored_schema is not None and not declared:
                 declared = _primitives(self._stored_schema.field(at).type)
             kinds = declared if len(declared) == count else [""] * count
             found = zip(islice(every, count), kinds, strict=True)
@@ -182,6 +185,14 @@ class ParquetSource(Source):
                 batch, coarse = batch[count:], coarse[count:]
 
 
+def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
+    """Return the Arrow schema that the writer stored, of which pyarrow applies only a part."""
+    with suppress(*CORRUPT):
+        schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))
+        return schema if schema.names == names else None
+    return None
+
+
 def _is_wanted(name: str, columns: Columns) -> bool:
     # pandas stores an unnamed index as the column __index_level_N__.
     if columns.value is None and name.strip() and not re.fullmatch(r"__index_level_\d+__", name):
@@ -193,6 +204,7 @@ def _is_wanted(name: str, columns: Columns) -> bool:
 
 def _primitives(kind: pa.DataType) -> list[str]:
     """Return the names of the primitive types within a type, in the order of their columns."""
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     kind = getattr(kind, "storage_type", kind)
     inner = [name for at in range(kind.num_fields) for name in _primitives(kind.field(at).type)]
     return inner or [str(kind)]

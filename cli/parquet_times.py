@@ -38,7 +38,8 @@ def zone_named(name: str) -> tzinfo | None:
     if name.upper() in ("UTC", "Z", "GMT"):
         return UTC
     with suppress(ValueError):
-        return datetime.strptime(re.sub("^(UTC|GMT)", "", name), "%z").tzinfo
+        offset = re.sub("^(UTC|GMT)", "", name)
+        return datetime.strptime(offset + "00" * (len(offset) == 3), "%z").tzinfo
     with suppress(ValueError, LookupError, OSError):
         return ZoneInfo(name)
     return None

@@ -7,6 +7,7 @@ only the Parquet schema or the writer's metadata declares.
 from __future__ import annotations
 
 import json
+import re
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -40,6 +41,7 @@ WHICH_ZONE = (
 WHICH_CENTURY = "INT96 times that may be 584 years too late, because an older pyarrow wrote them"
 IN_UTC = "Spark's INT96 timestamps are stored in UTC, without an offset"
 ROUNDED = "floating-point numbers above 2^53; if they were HUGEINT, DuckDB has rounded them"
+TENSORS = "the column {!r} holds tensors, which are stored flat, in the order of the file"
 VARIANT = "the column {!r} seems to hold VARIANT, which stays encoded; export it as JSON instead"
 
 
@@ -74,6 +76,8 @@ class ColumnReader:
 
     def _extension(self, name: str, serialized: bytes | None, kind: pa.DataType) -> Reader:
         read = self._plain(kind)
+        if "tensor" in name:  # Arrow's and Ray Data's
+            self._notes[TENSORS.format(self._name)] = 0
         if name == "pandas.period" and serialized:
             frequency = json.loads(serialized)["freq"]
             return self._then(read, partial(times.period_text, frequency=frequency))
@@ -118,23 +122,29 @@ class ColumnReader:
             return self._then(_days, partial(self._date, is_julian))
         if types.is_time(kind) or types.is_duration(kind):
             # fastparquet writes durations as times of day.
-            is_span = types.is_duration(kind) or "timedelta" in self._writer.pandas_type(self._name)
+            in_pandas = self._writer.pandas_type(self._name)
+            is_span = types.is_duration(kind) or "timedelta" in in_pandas
+            is_span |= self._writer.is_fastparquet  # also those of a categorical
             text = times.duration_text if is_span else times.time_text
             is_utc = self._writer.is_duckdb and "isAdjustedToUTC=true" in leaf.logical
             unit_ns = times.NANOSECONDS[kind.unit]
-            return self._then(_integers, lambda count: text(count * unit_ns) + "+00:00" * is_utc)
+            return self._then(self._counts, lambda n: text(n * unit_ns) + "+00:00" * is_utc)
         if types.is_float32(kind):  # keep the shortest form: 0.1, not 0.10000000149011612
             return lambda array, _: array.cast(pa.string()).cast(pa.float64()).to_pylist()
         if types.is_float16(kind):
             return lambda array, _: array.cast(pa.float64()).to_pylist()
         if types.is_float64(kind) and self._writer.is_duckdb:
             return self._then(_values, self._double)
+        if leaf.logical == "JSON":  # fastparquet's were dicts and lists; other writers' were text
+            return self._then(_values, partial(_json, Decoder(), self._writer.is_fastparquet))
         convert = _conversion(kind, leaf)
         return self._then(_values, convert) if convert else _values
 
     def _timestamps(self, kind: pa.TimestampType, leaf: Leaf) -> Reader:
         writer, is_int96 = self._writer, leaf.physical == "INT96"
         name = kind.tz
+        if is_int96 and (declared := re.fullmatch(r"timestamp\[\w+, tz=(.+)\]", leaf.declared)):
+            name = declared[1]
         if name in (None, "UTC") and times.zone_named(in_pandas := writer.pandas_zone(self._name)):
             name = in_pandas
         if is_int96 and writer.is_hive:  # Hive converts its local times to UTC
@@ -161,7 +171,16 @@ class ColumnReader:
                 self._notes[WHICH_CALENDAR] += 1
             return times.timestamp_text(ns, zone)
 
-        return self._then(_int96 if is_int96 else _integers, text)
+        return self._then(_int96 if is_int96 else self._counts, text)
+
+    def _counts(self, array: pa.Array, coarse: pa.Array) -> list[Any]:
+        """Return times as numbers of their unit. fastparquet may write NaT as the least number."""
+        counts = _integers(array, coarse)
+        return (
+            [None if n == -(2**63) else n for n in counts]
+            if self._writer.is_fastparquet
+            else counts
+        )
 
     def _unshifted(self, ns: int) -> int:
         """Undo the 2**64 ns that pyarrow adds when it reads a negative time of day as unsigned."""
@@ -213,23 +232,24 @@ def _conversion(kind: pa.DataType, leaf: Leaf) -> Callable[[Any], Any] | None:
         return lambda data: str(UUID(bytes=data))
     if leaf.logical == "Interval":
         return lambda data: times.interval_text(*struct.unpack("<3I", data))
-    if leaf.logical == "JSON":
-        return partial(_json, Decoder())
     if is_binary and (leaf.logical == "Enum" or leaf.declared == "string"):
         return bytes.decode
     if leaf.declared.startswith(("interval year", "interval month")):
         return times.interval_text
     if leaf.declared.startswith("interval ") and types.is_int64(kind):
         return lambda micros: times.duration_text(micros * 1000)
+    if leaf.declared.startswith("duration[") and types.is_int64(kind):  # in a categorical
+        unit_ns = times.NANOSECONDS[leaf.declared.removeprefix("duration[")[:-1]]
+        return lambda count: times.duration_text(count * unit_ns)
     if leaf.declared in ("int64", "uint64") and types.is_fixed_size_binary(kind):  # 128 bits
         return partial(int.from_bytes, byteorder="little", signed=leaf.declared == "int64")
     return None
 
 
-def _json(decoder: Decoder, data: str | bytes) -> JsonText | str:
+def _json(decoder: Decoder, is_nested: bool, data: str | bytes) -> JsonText | str:
     text = data if isinstance(data, str) else data.decode()
     try:
-        return JsonText(text, decoder.decode(text))
+        return JsonText(text, decoder.decode(text), is_nested)
     except (ValueError, RecursionError):
         return text
 

@@ -12,7 +12,7 @@ from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
 from .csv_rows import CsvSource
 from .exits import CommandError, UsageError
-from .hive_partitions import INTEGER, partition_of
+from .hive_partitions import FOLDER, INTEGER, partition_of
 from .inputs import InputFormat, Source, open_file, walk
 from .items import Columns, SizeLimits
 from .text_files import EmptyInputError
@@ -37,6 +37,10 @@ DYNAMODB_MANIFEST = "manifest-files.json"
 LEFT_OUT = "files left out as manifests, or because a name in their path begins with _ or a dot"
 STREAMED = "_spark_metadata is not read, so parts of batches that failed are loaded, too"
 NULL_TEXT = "folders named COLUMN=NULL give the text NULL, though older DuckDB means null by it"
+UNNAMED_FOLDERS = (
+    "parts in subfolders that are not named COLUMN=VALUE; if those names are values of a column, "
+    "the rows lack it"
+)
 OTHER_HEADER = (
     "parts whose first line, which is taken for the header, differs from the first part's"
 )
@@ -57,8 +61,11 @@ class PartsSource(Source):
         self._reading: tuple[Source, int] | None = None  # the current part, and its size
         self._header: list[str] = []
         self._has_content = False
+        self._is_dynamodb = False
         for _, key, size, _ in walk(folder):
             self._survey(_name_of(key), size)
+        if self._is_dynamodb or columns.value:
+            del self.notes[UNNAMED_FOLDERS]
         if not self.total:
             raise EmptyInputError(str(folder))
 
@@ -69,10 +76,13 @@ class PartsSource(Source):
                     f"{self._folder} holds a {kind} table, whose files include deleted and "
                     "replaced rows; export its current rows as plain Parquet, and load those"
                 )
+        self._is_dynamodb |= name.name == DYNAMODB_MANIFEST
         if "_spark_metadata" in name.parts:
             self.notes[STREAMED] = 0
         elif _is_part(name):
             self.total += size
+            if not all(map(FOLDER.fullmatch, name.parent.parts)):  # as pyarrow does by default
+                self.notes[UNNAMED_FOLDERS] += 1
             for column, value in partition_of(name.parent.parts).items():
                 fits = value is None or bool(INTEGER.fullmatch(value))
                 self._is_integer[column] = fits and self._is_integer.get(column, True)

@@ -14,6 +14,7 @@ from .items import Number
 
 DYNAMODB = "DynamoDB items, stored as plain JSON without their type names"
 MONGODB = "MongoDB documents, stored as plain JSON without wrappers such as $oid"
+WRAPPED = "MongoDB documents, stored with wrappers such as $oid, because their key has none"
 JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # What the conversions raise for a value that does not fit its type.

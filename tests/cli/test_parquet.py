@@ -36,6 +36,19 @@ qRzRHGyGP7jFYLf7/39WRVUGGDvYRQrI1px0iZOBQedfIFz83zwlBrUrTDKibBDbGMvAdk1iBCK1Q4zI
 5iaKsgAFVJnArgNaD2QxlgE1SspI6hDjduKsFGthEuNQ4wBSIgwMGgoFiUWFpakluskFBbqJRUX55QplqUXFmfl5CobmegZ6
 BpI6wDAABcNqIA4ABj8AUbVCpQ==
 """
+# fastparquet 2026.11 wrote this row without nulls: a dict, two NaT and a categorical duration.
+FASTPARQUET = """
+eNqVlcFu0zAYx92sjAITVAhHydRDZK3TmLqqGWhCoxemHTj0MCFuY6rcxNuyJXFwHLSqqsQDcNiBA0/BIyCeYc/Dgc9OOtIu
+VOBD5Xz+2b//17jb0Zt3LkZ4Ha93sAGTVdxAqIYQoqgYUNzG26XVB1CckJjsH7sn0xLlYKdEFePzvwN13MTNgQJg/Pz+eivf
+tYE31K5mvquxghYGNuzw7WrqnbOI4ocIr7WRtXLJxm2Uz2u8vQmHw6yeJjRuN/MHg8r2s8GXp61OYVeoB6umYbfsD5uNFl6z
+MbL1WRiqZt/s28hs9PcQsltYRTNg4+bhDKxxjQ3MAWCHi9h1rYXrmtMxNHpgHgB6XVtkb25ZSFkib+6QXw1FtlET9J4mEzOx
++9bjOIuGHpXsjIuApVbNRdYjqCXjoS/HCbPqQSxfQS2kIxYWtScyiJjPQkn3Xh5n6QkyfxjKoJwdeD3KCR9NrTZ/GaYBWaxV
+6ManqfXt/oR4PMyieBjEPrtiKdl3jifkNGChP4xpxOA5zsKw45CISepTSf9U5tfzpCoU1EgqBYFi7rmtRsEV83egDXbGBJme
+AJHrq7wEXiJZJp4B82Y+umCerJBnceBxn5Fpx1k08eUe/h8W3WKVQ92g5ZoZMW9aeMEVyhJRJaZyuTZfn5cCydSxf3XOgCqh
+t+CbkPmbDSUXCC58JuC72ndOaZiyaSmSdzeRuvsVOWanejQs7pNgVHKhtWEwElSMFXdKU5lQ8TFjuttPTKQBj9XKbm93r+u6
+3Z5qheifwXDuUl5CTYGCxmeM3Ln3qaRCwmNPz1lSdJdKrqc6VBG6ZH3Rdbu7eT9CBhKqZSn8jba6pcg7yVie89gpDnBuMztb
+oywIfaf3HL2/h9AR/Gf4DdEriEY=
+"""
 # DuckDB 2.0 wrote this row, with the types that its test lists.
 DUCKDB = """
 eNqNVDFv01AQPr84IWrTKgl51rNkKqtSrIBKlERNKMhDqToA6lB1Rgpu7apu7QQ1rqUWEAtiQIgFRsb+AASMHfgBzMDAxIiY
@@ -192,6 +205,21 @@ def test_periods_are_written_as_pandas_prints_them(frequency: str) -> None:
             assert period_text(period.ordinal, frequency) == str(period)
 
 
+def test_types_that_only_the_stored_arrow_schema_tells(tmp_path: Path) -> None:
+    spans = pa.array([61], pa.duration("s")).dictionary_encode()
+    assert cells_of(write(tmp_path, spans)) == ["0:01:01"]
+    times = pa.array([0], pa.timestamp("us", "+09"))
+    file = write(tmp_path, times, use_deprecated_int96_timestamps=True)
+    assert cells_of(file) == ["1970-01-01T09:00:00+09:00"]
+    tensors = pa.array([[1, 2, 3, 4]], pa.fixed_shape_tensor(pa.int8(), [2, 2]))
+    assert "holds tensors" in loaded(write(tmp_path, tensors)).notes
+
+
+def test_objects_and_missing_times_of_fastparquet(tmp_path: Path) -> None:
+    row = {"key": "a", "o": {"n": [1]}, "span": None, "at": None, "c": "2 days, 0:00:00"}
+    assert sample(tmp_path, FASTPARQUET).rows == {"a": row}
+
+
 def test_128_bit_integers_of_polars(tmp_path: Path) -> None:
     row = {"key": -(2**100), "u": [2**127 + 1], "d": "0:00:05"}
     assert sample(tmp_path, POLARS).rows == {str(-(2**100)): row}
@@ -204,8 +232,8 @@ def test_types_of_duckdb(tmp_path: Path) -> None:
         found.values[key]
         .decode()
         .startswith(
-            f'{{"key": "{key}", "i": ["P1Y2M3DT4.5S"], "j": {{"a": 1.50}}, "t": "infinity", '
-            '"m": "24:00:00", "z": "01:00:00+00:00"'
+            f'{{"key": "{key}", "i": ["P1Y2M3DT4.5S"], "j": "{{\\"a\\": 1.50}}", '
+            '"t": "infinity", "m": "24:00:00", "z": "01:00:00+00:00"'
         )
     )
     assert "HUGEINT" in found.notes and "VARIANT" in found.notes

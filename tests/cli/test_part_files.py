@@ -193,3 +193,12 @@ def test_command_loads_parts_by_several_keys_and_resumes(
     folder = str(written(tmp_path / "table", files))
     done = dr("load", folder, "--key", "c", "--key", "id", "--value", "v", "--skip", "1")
     assert done.code == 0 and dr("keys").out == b"de:2\nfr:1\nfr:2\n"
+    assert "the key joins 'c' and 'id'" in done.err
+    dr("load", folder, "--key", "id", "--key", "id", "--prefix", "once/")
+    assert dr("keys").out.endswith(b"once/1\nonce/2\n")
+
+
+def test_folder_names_without_a_column_are_noted(tmp_path: Path) -> None:
+    files = {"bare/de/0.csv": b"key\na\n", "named/c=de/0.csv": b"key\na\n"}
+    assert "not named COLUMN=VALUE" in loaded(written(tmp_path, files) / "bare").notes
+    assert not loaded(tmp_path / "named").notes

@@ -66,9 +66,29 @@ def test_row_that_begins_like_a_scan_is_kept(tmp_path: Path, items: Any, indent:
 
 
 def test_removed_wrappers_are_noted_for_a_single_field_too(tmp_path: Path) -> None:
-    written(tmp_path, {"a.json": b'{"_id": 1, "doc": {"n": {"$numberLong": "5"}}}'})
+    written(
+        tmp_path, {"a.json": b'{"_id": {"$numberInt": "1"}, "doc": {"n": {"$numberLong": "5"}}}'}
+    )
     found = loaded(tmp_path / "a.json", "_id", "doc")
     assert found.rows == {"1": {"n": 5}} and "MongoDB" in found.notes
+
+
+@pytest.mark.parametrize("key", ["email", "EMAIL"])
+def test_documents_with_a_plain_key_are_stored_as_written(tmp_path: Path, key: str) -> None:
+    text = json.dumps(
+        {"_id": {"$oid": OID}, "email": "a", "at": {"$date": 0}}, separators=(",", ":")
+    )
+    found = from_text(tmp_path, text, key)
+    assert found.values == {"a": text.encode()} and "stored with wrappers" in found.notes
+    assert from_text(tmp_path, text, key, "at").rows == {"a": {"$date": 0}}
+
+
+@pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
+def test_key_has_one_meaning_in_all_rows(tmp_path: Path, key: str, other: Any) -> None:
+    for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):
+        found = from_text(tmp_path, "\n".join(map(json.dumps, rows)), key)
+        assert [*map(json.loads, found.values.values())] == rows[:1]
+        assert "two kinds of rows" in found.refused["line 2"]
 
 
 def test_export_folder_is_checked_against_its_manifest(tmp_path: Path) -> None:
