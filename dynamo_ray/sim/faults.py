@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from random import Random
 
 from dynamo_ray.sim.plan import DISK_FAULTS, Plan
-from dynamo_ray.virtual.times import MILLISECOND
+from dynamo_ray.virtual.times import MILLISECOND, SECOND
 
 SHORTAGES = ("all disk", "all memory", "disk", "disk for a moment", "memory")
 """The kinds of memory or disk shortage that a `crowded` fault can simulate."""
@@ -97,6 +97,19 @@ def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
         host = coordinator if kind == "coordinator" else node
         found.append(Fault(kind, host, for_us=for_us, after=after))
     return tuple(found)
+
+
+def draw_outages(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return outages of one node after another, each long enough for a compaction."""
+    kinds = sorted(plan.faults & {"crash", "power", "split"})
+    if not (plan.exact_clients and kinds and plan.n > 2 and plan.tombstone_ms < 1000):
+        return ()
+    for_us = int((plan.suspect_s + 3 * plan.tombstone_ms / 1000 + 0.5) * SECOND)
+    at_us = rng.randint(0, plan.operations * plan.think_us)
+    return tuple(
+        Fault(rng.choice(kinds), f"n{rng.randint(1, plan.nodes)}", at_us + i * for_us, for_us)
+        for i in range(rng.randint(0, 2))
+    )
 
 
 def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_ray import runtime
 from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.messages import Mint, Persist
@@ -81,6 +82,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     # Simulated states are small, so lower the size threshold to exercise delta records.
     for module in (replicas, feature_levels):
         yield module, {"DELTA_THRESHOLD": 0}
+    yield sweep, {"ID_RETENTION_MS": plan.tombstone_ms}
     yield policy, {"FOLD_PERIOD": plan.fold_period, "SMALL_BYTES": plan.small_bytes}
 
     def has_fast_path() -> bool:

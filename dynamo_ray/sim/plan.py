@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.virtual.network import DEFAULT_LINKS, Weather
@@ -88,6 +89,8 @@ class Plan:
     exact_clients: int = 0
     exact_keys: int = 1
     exact_ttl_share: float = 0.0
+    tombstone_ms: int = ID_RETENTION_MS
+    """How long owners keep the tombstone of an exact key. Few runs last as long as the default."""
     prefix_clients: int = 0
     release: int = LATEST
     redis_clients: int = 0
@@ -168,6 +171,9 @@ def draw_plan(world: World) -> Plan:
         redis = world.stream("redis")
         if redis.random() < REDIS_SHARE:
             plan = replace(plan, redis_clients=redis.randint(2, 5))
+    if not plan.redis_clients:  # WATCH needs a tombstone to outlast the transaction
+        tombstone_ms = world.stream("tombstones").choice((100, 400, ID_RETENTION_MS))
+        plan = replace(plan, tombstone_ms=tombstone_ms)
     prefixes = world.stream("prefixes")
     if prefixes.random() < PREFIX_SHARE:
         more = prefixes.choice((0, 1, 3, 8))

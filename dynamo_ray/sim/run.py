@@ -22,6 +22,7 @@ from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts, ExactWorkload
 from dynamo_ray.sim.faults import (
     Fault,
     draw_exact_points,
+    draw_outages,
     draw_redis_faults,
     draw_slow_mints,
     draw_tape,
@@ -104,6 +105,7 @@ class Run:
         if tape is None:
             tape = draw_tape(plan, self.world.stream("crash"))
             tape += draw_exact_points(plan, self.world.stream("exact tape"))
+            tape += draw_outages(plan, self.world.stream("outage tape"))
             tape += draw_upgrade(plan, self.world.stream("upgrade tape"))
             tape += draw_redis_faults(plan, self.world.stream("redis tape"))
             tape += draw_slow_mints(plan, self.world.stream("shared tape"))

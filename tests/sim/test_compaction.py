@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-import pytest
-
-from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.reading import ranging
@@ -19,12 +16,7 @@ from dynamo_ray.storage import identity
 
 MS = 1000
 RETENTION_S = 2
-CACHE = Plan(nodes=3, partitions=2, clients=0, real_storage=True)
-
-
-@pytest.fixture(autouse=True)
-def short_retention(monkeypatch):
-    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 1000 * RETENTION_S)
+CACHE = Plan(nodes=3, partitions=2, clients=0, real_storage=True, tombstone_ms=1000 * RETENTION_S)
 
 
 def play(run, story):
@@ -125,7 +117,6 @@ def test_nothing_is_compacted_while_a_node_runs_an_earlier_release() -> None:
 
 
 def test_histories_are_linearizable_while_nodes_take_turns_to_be_down(seeds, monkeypatch) -> None:
-    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 300)
     begun, begin = [], Compactor.begin
     monkeypatch.setattr(Compactor, "begin", lambda *args: begun.append(1) or begin(*args))
     plan = replace(CACHE, exact_clients=2, exact_keys=6, exact_ttl_share=0.7, think_us=200 * MS)
@@ -134,6 +125,6 @@ def test_histories_are_linearizable_while_nodes_take_turns_to_be_down(seeds, mon
         for i in range(3)
     ]
     for seed in range(max(4, len(seeds) // 20)):
-        result = run_seed(seed, replace(plan, operations=30), tape)
+        result = run_seed(seed, replace(plan, operations=30, tombstone_ms=300), tape)
         assert result.ok, result.report()
     assert len(begun) > 10
