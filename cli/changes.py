@@ -132,8 +132,11 @@ def replace(
     plan = asyncio.run(preview_plan(target, replace_planner(old, site.member, force), force))
     if not confirmed(change, f"replace node {old} of cluster {cluster.name} by {name}, for good"):
         return
+    notes: list[str] = []
     with _progress_bar(f"{STATUS} shows how much {name} still has to copy") as moved:
-        node_changes.replace(cluster.name, old, site, force, wait, moved)
+        node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
+    for note in notes:
+        render.log(note, "yellow")
     _report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import replace
 
 import pytest
 
 from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors.installed import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
 from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.levels import FIRST_REVISION, LATEST
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.ring import Member
@@ -34,14 +37,18 @@ class Fake(NodeChanges):
         )
         self.known = placed(Charter(b"c" * 16, "carts", Settings(partitions=64), members), View())
         self.moved = 0
+        self.installed = {"installed": "0.6.0", "installed_level": LATEST}
         patch.setattr(placement, "machines", lambda: machines[1:])
-        patch.setattr(placement, "do_on", lambda *_: [])
+        patch.setattr(placement, "do_on", self._do_on)
         patch.setattr(node_changes, "observe", self._observe)
         patch.setattr(node_changes, "doubted", lambda *_: 0)
         patch.setattr(node_changes, "POLL_S", 0)
         patch.setattr(fleet, "end", lambda *_: None)
         patch.setattr(fleet, "join", self._join)
         patch.setattr(fleet, "publish", self._publish)
+
+    def _do_on(self, machine, function, *_):
+        return self.installed if function is installed else []
 
     def _observe(self, name):
         up = {"state": "up", "data_dir": "/data/n"}
@@ -116,6 +123,22 @@ def test_other_node_of_the_lost_machine_does_not_count_as_a_place_for_copies(mon
 @pytest.mark.parametrize(("machines", "spare"), [(4, []), (3, [""])])
 def test_both_nodes_of_a_lost_machine_are_replaced(machines, spare, monkeypatch) -> None:
     cluster = Fake(monkeypatch, [""] * machines, spare, each=2)
-    cluster.replace_node("n1")
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        cluster.replace_node("n1")
+        assert len(caught) == (cluster.least("machine") < 3) == (not spare)
+        assert all(f"while nodes are down (n{machines + 1})" in str(one.message) for one in caught)
     cluster.replace_node(f"n{machines + 1}")
     assert cluster.least("machine") == 3
+
+
+def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> None:
+    """It would ignore what newer nodes store with their data, such as a compaction's cutoff."""
+    cluster = Fake(monkeypatch, "abc", "a")
+    record = MemberRecord(b"i" * 16, FIRST_REVISION, b"\2" * 8, NODE_ROLE, "n2", "h", 1)
+    cluster.known = cluster.known.learn(View().with_records([record]))
+    cluster.installed["installed_level"] = LATEST - 1
+    for change in (cluster.add_node, lambda: cluster.replace_node("n1")):
+        with pytest.raises(BadRequestError, match=r"has dynamo-ray 0\.6\.0 .* install"):
+            change()
+    cluster.installed["installed_level"] = LATEST
+    cluster.replace_node("n1")

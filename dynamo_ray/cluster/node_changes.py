@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import time
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +21,7 @@ from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
@@ -155,8 +157,25 @@ def site_for(
     else:
         zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
+    if machine:
+        _check_release(machine, placement.view)
     node = node_plans.name_for(node, placement, do_on(machine, names_in, folders[0]))
     return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folders[0] / node))
+
+
+def _check_release(machine: str, view: View) -> None:
+    """Refuse a machine whose release would misread what the cluster's nodes send to it."""
+    from dynamo_ray.actors.installed import installed
+    from dynamo_ray.actors.placement import do_on
+
+    needed = min(map(published_level, view.nodes().values()), default=0)
+    found = do_on(machine, installed, None)
+    if found.get("installed_level", needed) < needed:
+        raise BadRequestError(
+            f"machine {machine!r} has dynamo-ray {found['installed']} with feature level"
+            f" {found['installed_level']}, but the cluster uses level {needed}; install the"
+            " cluster's release there, and run the command again"
+        )
 
 
 def names_in(folder: Path) -> list[str]:
@@ -197,6 +216,10 @@ def join(
     return site.member.name
 
 
+def _warn(text: str) -> None:
+    warnings.warn(text, RuntimeWarning, stacklevel=4)
+
+
 def replace(
     name: str,
     old: str,
@@ -204,6 +227,7 @@ def replace(
     forced: bool = False,
     timeout_s: float = 600.0,
     moved: OnTransfers = no_progress,
+    warn: Callable[[str], None] = _warn,
 ) -> str:
     from dynamo_ray.actors import fleet
 
@@ -223,8 +247,16 @@ def replace(
     placement, _, described = observe(name)
     fleet.publish(name, placement.view)  # so that every member knows the current nodes
     # Moves to or from a node that is down would not finish. Its own replacement makes them.
-    states = [described.get(one.name, {}).get("state") for one in placement.ring.members]
-    if any(crowding(placement.ring)) and set(states) == {"up"}:
+    names = [one.name for one in placement.ring.members]
+    away = sorted(one for one in names if described.get(one, {}).get("state") != "up")
+    crowded = sum(map(len, crowding(placement.ring)))
+    if crowded and away:
+        warn(
+            f"{crowded:,} partitions have copies that share a machine or zone, and cannot be spread"
+            f" while nodes are down ({', '.join(away)}); replace those too, or restart them and run"
+            " `dynamo-ray ring commit`"
+        )
+    elif crowded:
         settle(name, max(0.0, timeout_s - (time.monotonic() - began)), moved, forced)
     return member.name
 

@@ -56,7 +56,7 @@ class FakeCluster:
         self._do("remove", name, force, **rest)
 
     def replace(self, name: str, old: str, site: NodeSite, force: bool, *rest: Any) -> str:
-        return self._do("replace", site.member.name, old, force, moved=rest[-1])
+        return self._do("replace", site.member.name, old, force, moved=rest[1])
 
     def rebalance(self, *, force: bool, **rest: Any) -> None:
         self._do("commit", force, **rest)

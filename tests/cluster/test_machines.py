@@ -353,3 +353,15 @@ def test_node_follows_its_machine_to_new_address(carts: Machines) -> None:
     assert n3["state"] == "up" and n3["address"].startswith(f"{ELSEWHERE}:")
     assert n3["recovery"]["records"] > 0, "n3 must have recovered its data"
     assert carts.store("get -c carts moved") == "yes"
+
+
+def test_node_of_a_lost_zone_is_replaced_only_by_force(carts: Machines) -> None:
+    carts.store("put -c carts replaced yes")
+    carts.hosts["m3"].power_off()
+    wait(lambda: carts.states()["n3"] == "down", 30, "n3 down")
+    refusal = carts.store("node replace n3 -c carts --yes 2>&1 || true", timeout_s=MOVED_S)
+    assert "would put two copies of a key in one zone" in " ".join(refusal.split()), refusal
+    assert "n3" in carts.states()
+    carts.store("node replace n3 -c carts --yes --force", timeout_s=MOVED_S)
+    assert list(carts.states().values()) == ["up"] * 3
+    assert carts.store("get -c carts replaced") == "yes"

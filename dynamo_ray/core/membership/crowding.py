@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from dynamo_ray.core.membership.replacement import possible_spread
 from dynamo_ray.core.membership.ring import Ring
 
 
@@ -22,9 +23,7 @@ class Crowding(NamedTuple):
 @lru_cache(maxsize=1)  # a monitor asks about the same ring every second
 def crowding(ring: Ring) -> Crowding:
     place_of = {member.node: member.place for member in ring.members}
-    usable = {member.place for member in ring.members if member.weight > 0}
-    machines = min(ring.copies, len(usable))
-    zones = min(ring.copies, len({zone for zone, _ in usable}))
+    zones, machines = possible_spread(ring.members, ring.copies)
     by_machine, by_zone = [], []
     for partition in range(ring.partitions):
         places = {place_of[owner] for owner in ring.owners(partition)}

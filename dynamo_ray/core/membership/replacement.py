@@ -64,4 +64,4 @@ def machine_for_replacement(
 
 
 def _spread(members: Sequence[Member]) -> Spread:
-    return Spread(len({one.zone for one in members}), len({one.machine for one in members}))
+    return Spread(len({one.zone for one in members}), len({one.place for one in members}))
