@@ -9,6 +9,7 @@ from dynamo_ray.core.redis.jobs import Words
 from dynamo_ray.redis.replies import text_of
 
 MIN_INTEGER, MAX_INTEGER = -(2**63), 2**63 - 1
+WORD_OVERHEAD = 64  # the memory that Python needs for a word besides its bytes
 SYNTAX = "ERR syntax error"
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")

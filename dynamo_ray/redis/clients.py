@@ -115,6 +115,7 @@ def client(session: Session, words: Words) -> Reply:
         case [b"INFO"]:
             return Text(_description(session))
         case [b"LIST"]:
+            session.budget.check_slow()
             return Text("".join(_description(one.session) for one in session.server.connections))
         case [b"SETNAME", _]:
             session.name = _name(words[2])

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from dynamo_ray.redis.server import RedisServer
 
 WORDS_PER_TURN, TURN_S = 1024, 0.01  # of the event loop
+QUICK_INPUT_BYTES = 256  # so little input is run even in a turn that has taken too long
 OUTPUT_BYTES = 64 * 1024  # more unsent replies than this block the connection
 # Reading pauses at this much unparsed input. Many clients send a whole pipeline before they read,
 # so a blocked connection accepts more: pausing it would be a deadlock.
@@ -122,6 +123,8 @@ class Connection(asyncio.Protocol):
         session, pipeline, count, self._is_plain = self.session, self._pipeline, 0, False
         turn_ends = runtime.monotonic() + TURN_S
         try:
+            if self._is_deferred():
+                pipeline.is_busy = True
             while not (pipeline.is_busy or self._is_blocked or self._transport.is_closing()):
                 words = None if self._is_leaving or session.has_quit else pipeline.next_command()
                 if words is None:
@@ -151,6 +154,12 @@ class Connection(asyncio.Protocol):
             is_ready = session.is_authenticated and session.has_database
             has_small_values = self._last_reply_bytes < SMALL_BYTES
             self._is_plain = is_ready and has_small_values and pipeline.parser.is_between_commands
+
+    def _is_deferred(self) -> bool:
+        """Return whether the input waits for a later turn, because others have used up this one."""
+        pipeline = self._pipeline
+        is_slow = pipeline.parser.held_bytes > QUICK_INPUT_BYTES and not pipeline.is_busy
+        return is_slow and self._server.store.budgets.defers(self._on_turn)
 
     def _on_values(self, values: Sequence[bytes | None] | None) -> None:
         self._pipeline.is_busy = False

@@ -119,6 +119,7 @@ def config(session: Session, words: Words) -> Reply:
         raise unknown_subcommand(words, "GET")
     patterns = []
     with session.budget:
+        session.budget.check_slow()
         for word in words[2:]:
             session.budget.check()
             patterns.append(Pattern(word.lower()))
@@ -143,6 +144,7 @@ def config(session: Session, words: Words) -> Reply:
 def command(session: Session, words: Words) -> Reply:
     from dynamo_ray.redis.commands import COMMANDS  # the table imports this module
 
+    session.budget.check_slow()
     names = [word.upper() for word in words[1:]]
     match names:
         case [] | [b"INFO"]:
@@ -183,7 +185,7 @@ def role(session: Session, words: Words) -> Reply:
 
 
 def time(session: Session, words: Words) -> list[bytes]:
-    return [b"%d" % part for part in divmod(int(runtime.wall_s() * 1_000_000), 1_000_000)]
+    return [b"%d" % part for part in divmod(int(session.wall_s() * 1_000_000), 1_000_000)]
 
 
 def wait(session: Session, words: Words) -> int:

@@ -36,6 +36,7 @@ class Matches:
         budget, matching = self._budget, list[bytes]()
         budget.grant(len(keys))
         with budget:
+            budget.check_slow()
             for at in range(0, len(keys), KEYS_PER_CHECK):
                 budget.check()
                 matching += filter(self._pattern.matches, keys[at : at + KEYS_PER_CHECK])
@@ -49,6 +50,7 @@ class Matches:
 async def scan(session: Session, words: Words) -> Reply:
     if not words[1].isdigit() or len(words[1]) > 20 or int(words[1]) >= 2**64:
         raise CommandError("ERR invalid cursor")
+    session.budget.check_slow()
     pattern, count, is_wanted_type = _scan_options(words[2:])
     if not is_wanted_type:
         return [b"0", []]
@@ -79,6 +81,7 @@ def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
 
 
 async def keys(session: Session, words: Words) -> list[bytes]:
+    session.budget.check_slow()
     pattern = Pattern(words[1])
     found = Matches(pattern, session.budget)
     async for page in session.server.store.pages(pattern.prefix):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dynamo_ray.core.redis.budget import OverBudget
 from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.redis.arguments import SYNTAX, integer
@@ -31,7 +32,13 @@ def lcs(session: Session, words: Words) -> Plan:
     if {b"LEN", b"IDX"} <= flags:
         raise CommandError("ERR If you want both the length and indexes, please just use IDX.")
 
+    budget = session.budget
+
     def combine(values: list[Reply]) -> Reply:
+        try:
+            budget.check_slow()
+        except OverBudget:
+            return budget.excess
         return _reply(values[0] or b"", values[1] or b"", flags, min_length)
 
     return for_keys([Step(key, get, (), False) for key in words[1:3]], combine)

@@ -1,6 +1,6 @@
 """Converts between Lua values, Redis replies and JSON, by the rules that Redis has for scripts.
 
-Replies have the form that lua_messages.py describes.
+A script's own reply has the form that lua_messages.py describes.
 """
 
 from __future__ import annotations
@@ -11,12 +11,20 @@ from typing import Any
 
 from lupa import lua51
 
+from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.redis.arguments import MAX_INTEGER, MIN_INTEGER
+from dynamo_ray.redis.lua_messages import MAX_MEMORY_BYTES
+from dynamo_ray.redis.replies import Reply, Status, bytes_of
+
 MAX_DEPTH, MAX_JSON_DEPTH = 100, 1000
 # Of a command or a reply, which may hold the same string or table many times.
 MAX_BYTES, ITEM_BYTES = 32 * 1024 * 1024, 64
 MAX_ERROR_BYTES = 4096
-MIN_INTEGER, MAX_INTEGER = -(2**63), 2**63 - 1
+MAX_PROCESS_BYTES = 6 * MAX_MEMORY_BYTES  # Python's copies of Lua's values need room too
+# The memory that decoding JSON takes for each bracket, comma and colon, and for each byte of text.
+JSON_MARK_BYTES, ASCII_COPIES, UNICODE_COPIES = 160, 5, 11
 RESP3_FIELDS = b"double", b"map", b"set", b"big_number", b"verbatim_string"
+_CONTROLS = bytes([*range(32), 127]).translate(None, b"\b\f\n\r\t")  # JSON needs 6 bytes for each
 
 
 class ConversionError(Exception):
@@ -35,17 +43,22 @@ class LuaValues:
 
     def to_words(self, arguments: tuple[Any, ...]) -> list[bytes]:
         if not arguments:
-            raise ConversionError("Please specify at least one argument for this redis lib call")
-        if not {*map(type, arguments)} <= {bytes, int, float}:
-            raise ConversionError("Lua redis lib command arguments must be strings or integers")
+            raise CommandError("ERR Please specify at least one argument for this redis lib call")
         return [one if isinstance(one, bytes) else _number_text(one) for one in arguments]
 
-    def from_reply(self, reply: Any) -> Any:
+    def from_reply(self, reply: Reply) -> Any:
+        kind = type(reply)
+        if kind is bytes or kind is int:
+            return reply
+        if kind is Status:
+            return self._table_from({b"ok": bytes(reply)})
+        if isinstance(reply, CommandError):
+            return self._table_from({b"err": bytes_of(str(reply))})
+        if kind is dict:
+            reply = [one for pair in reply.items() for one in pair]
         if isinstance(reply, list):
             return self._table_from([*map(self.from_reply, reply)])
-        if isinstance(reply, dict):
-            return self._table_from(reply)
-        return False if reply is None else reply
+        return False if reply is None else bytes_of(reply)
 
     def to_reply(self, value: Any) -> Any:
         self._left_bytes = MAX_BYTES
@@ -87,6 +100,7 @@ class LuaValues:
     # ---- the library cjson
 
     def from_json(self, text: bytes) -> Any:
+        _check_json_size(text)
         try:
             parsed = json.loads(
                 text.decode("utf-8", "surrogateescape"), parse_int=float, strict=False
@@ -111,6 +125,23 @@ class LuaValues:
             item = one if type(one) is float else self._plain(one, depth + 1)
             fields[name.encode("utf-8", "surrogateescape")] = item
         return fields
+
+
+def _check_json_size(text: bytes) -> None:
+    """Raise MemoryError if decoding may take too much memory."""
+    if len(text) * (JSON_MARK_BYTES + UNICODE_COPIES) > MAX_PROCESS_BYTES:
+        marks = len(text) - len(text.translate(None, b"[{,:"))
+        copies = ASCII_COPIES if text.isascii() and b"\\u" not in text else UNICODE_COPIES
+        if marks * JSON_MARK_BYTES + copies * len(text) > MAX_PROCESS_BYTES:
+            raise MemoryError
+
+
+def json_string(text: bytes) -> bytes:
+    """Return a string in JSON, as json_encode.lua would, but faster if it is long."""
+    if len(text) + 5 * (len(text) - len(text.translate(None, _CONTROLS))) > MAX_MEMORY_BYTES:
+        raise MemoryError
+    encoded = json.dumps(text.decode("latin-1"), ensure_ascii=False).encode("latin-1")
+    return encoded.replace(b"/", b"\\/").replace(b"\x7f", b"\\u007f")
 
 
 def _number_text(number: float) -> bytes:

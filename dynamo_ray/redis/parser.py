@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from dynamo_ray.redis.arguments import WORD_OVERHEAD
 from dynamo_ray.wire.encryption import TLS_BYTE
 
 MAX_LINE_BYTES = 64 * 1024  # of an inline command
@@ -11,7 +12,6 @@ MAX_HEADER_BYTES = 32
 SLICE_BYTES = 64 * 1024  # how much of its backlog the parser searches in one call
 MAX_BULK_BYTES = 512 * 1024 * 1024  # as in Redis; a longer length means a damaged stream
 MAX_WORDS = 2**31 - 1
-WORD_OVERHEAD = 64  # the memory that Python needs for a word besides its bytes
 MAX_WORDS_BEFORE_AUTH, MAX_BYTES_BEFORE_AUTH = 10, 16 * 1024
 ARRAY, BULK = b"*$"
 TOO_LARGE: list[bytes] = [b""]

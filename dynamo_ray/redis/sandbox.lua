@@ -1,5 +1,5 @@
 -- The environment of clients' scripts. It gives them no access to Python, files or other scripts.
--- lua_process.py runs this file once, and gets the functions `compile` and `run`.
+-- lua_interpreter.py runs this file once, and gets the functions `compile` and `run`.
 
 local call_command, sha1hex, json_decode, json_encode, NULL, MAX_COMMAND_BYTES, REDIS_VERSION = ...
 local MAX_UNPACKED = 8000
@@ -62,7 +62,12 @@ local function reply_to(...)
   -- Python copies each argument, although many of them may be the same string.
   local arguments, size = {...}, 0
   for at = 1, select("#", ...) do
-    if type(arguments[at]) == "string" then size = size + #arguments[at] end
+    local kind = type(arguments[at])
+    if kind == "string" then
+      size = size + #arguments[at]
+    elseif kind ~= "number" then  -- handing it to Python could hit the limit on memory
+      return {err = "ERR Lua redis lib command arguments must be strings or integers"}
+    end
   end
   if size > MAX_COMMAND_BYTES then stop(OUT_OF_MEMORY) end
   local _, reply = call_command(...)

@@ -6,10 +6,9 @@ import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from hashlib import sha1
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
 from dynamo_ray.core.redis.budget import Budget, OverBudget
@@ -18,6 +17,7 @@ from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.core.redis.own_keys import OWN_PREFIX
 from dynamo_ray.redis import lua
 from dynamo_ray.redis.arguments import integer, unknown_subcommand
+from dynamo_ray.redis.lua import Script
 from dynamo_ray.redis.plans import Plan
 from dynamo_ray.redis.refusals import unsupported
 from dynamo_ray.redis.replies import OK, Reply
@@ -39,11 +39,6 @@ NO_LUA = (
 # All flags but no-writes change nothing here.
 _FLAGS = b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys", b"no-writes"
 _SHEBANG = re.compile(rb"#!lua(?: +flags=(?:(?:%b),?)*+)? *\r?" % b"|".join(_FLAGS))
-
-
-class Script(NamedTuple):
-    body: bytes
-    may_write: bool
 
 
 def has_lua() -> bool:
@@ -117,12 +112,12 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         raise unsupported("A script with several keys", reason)
 
     budget, may_write = session.budget, may_write and found.may_write
+    allowed = Script(found.body, may_write)
 
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
             cell.require_read()  # a command's shortcut cannot stand for the whole script
-        call = partial(session.run_in_script, cell, may_write)
-        return lua.run(found.body, keys, arguments, cell, call, budget)
+        return lua.run(allowed, keys, arguments, cell, session.limits, budget)
 
     def run_without_key(_: list[Reply]) -> Reply:
         try:

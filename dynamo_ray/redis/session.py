@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
 from dynamo_ray.core.redis.budget import Budget
-from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal, size_problem
+from dynamo_ray.core.redis.cell import CommandError, Refusal, size_problem
 from dynamo_ray.core.redis.jobs import Step, Words
 from dynamo_ray.core.redis.own_keys import PROTECTED, is_own
 from dynamo_ray.redis import refusals
@@ -27,12 +27,12 @@ NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the
 BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
 WITHOUT_DATABASE = BEFORE_AUTH | {"select", "ping", "echo", "client", "command", "info"}
 STEP, PLAN = Role.STEP, Role.PLAN
-IN_SCRIPTS = frozenset({"ping", "echo", "time"})  # besides the commands that name keys
 
 
 class Session:
     def __init__(self, server: RedisServer, number: int, address: str) -> None:
         self.server = server
+        self.limits = server.settings.limits
         self.number = number
         self.address = address
         self.began = runtime.monotonic()
@@ -54,6 +54,9 @@ class Session:
         self.watch: Watch | None = None
         self.muted_replies: float = 0
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
+
+    def wall_s(self) -> float:
+        return runtime.wall_s()
 
     def mute(self, mode: bytes) -> None:
         """Apply CLIENT REPLY. The count includes the reply to that command."""
@@ -95,34 +98,13 @@ class Session:
         await first()
         return command.function(self, words)
 
-    def run_in_script(self, cell: Cell | None, may_write: bool, words: Words) -> Reply:
-        """Run a script's command on the cell of the script's key. Raises CommandError."""
-        command = self._checked(COMMANDS.get(words[0].upper()), words)
-        if not command.is_on_keys and command.name not in IN_SCRIPTS:
-            raise Refusal(
-                f"ERR This Redis command is not allowed from script: send {command.name.upper()}"
-                " from the client instead"
-            )
-        if command.writes and not may_write:
-            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-        steps, join = self._plan(command, words)
-        replies = []
-        for step in steps:
-            if cell is None or step.key != cell.key:
-                raise Refusal(
-                    "ERR a script may use only one key, which it must get as KEYS[1]; keep the"
-                    " data in one value"
-                )
-            replies.append(step.function(cell, step.words))
-        return join(replies)
-
     def _checked(self, command: Command | None, words: Words) -> Command:
         if not self.is_authenticated and (command is None or command.name not in BEFORE_AUTH):
             raise CommandError(NO_AUTH)
         if words is TOO_LARGE:
             raise CommandError(
                 f"ERR the command exceeds {self.server.max_command_bytes >> 20} MiB; send fewer"
-                f" keys, and values of up to {self.server.settings.limits.value_bytes} bytes"
+                f" keys, and values of up to {self.limits.value_bytes} bytes"
             )
         if command is None:
             raise refusals.unknown(words)
@@ -142,7 +124,7 @@ class Session:
         if command.name == "select" and words[1] != b"0":
             raise CommandError(refusals.ONE_DATABASE)
         if command.role is STEP and command.writes:
-            if problem := size_problem(self.server.settings.limits, words[1], max(map(len, words))):
+            if problem := size_problem(self.limits, words[1], max(map(len, words))):
                 raise Refusal(problem)
             if is_own(words[1]):
                 raise Refusal(PROTECTED)

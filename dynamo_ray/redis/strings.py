@@ -180,7 +180,7 @@ def each_key(
 def mset(session: Session, words: Words) -> Plan:
     steps = []
     for key, value in _pairs(words):
-        if problem := size_problem(session.server.settings.limits, key, len(value)):
+        if problem := size_problem(session.limits, key, len(value)):
             raise Refusal(problem)  # before any key is written
         steps.append(Step(key, set_, (b"SET", key, value), True))
     return for_keys(steps, lambda _: OK)

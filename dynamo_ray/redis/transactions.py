@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError, Refusal
 from dynamo_ray.core.redis.jobs import Step, Words, run_steps
-from dynamo_ray.redis.parser import WORD_OVERHEAD
+from dynamo_ray.redis.arguments import WORD_OVERHEAD
 from dynamo_ray.redis.plans import Plan, join_all
 from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
 

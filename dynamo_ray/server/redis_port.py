@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.redis import lua_workers
 from dynamo_ray.redis.listener import RedisListener
 from dynamo_ray.redis.scripts import has_lua
 from dynamo_ray.redis.server import RedisServer
@@ -48,6 +49,8 @@ class RedisPort:
         if port != self.port:
             self.close()
             self.port = port
+            if self._has_lua:
+                lua_workers.start()  # now, while the installed code is still this process's
             self._opening = self._coordinator.spawn(self._listen(port))
 
     def close(self) -> None:

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.redis import budget
+from dynamo_ray.redis import lua_workers
+from dynamo_ray.redis.lua_messages import End
 from tests.redis.harness import Error, RedisClient, request, serving
 from tests.server.loopback import HOST, run
 
@@ -173,6 +175,70 @@ def test_many_connections_cannot_add_up_their_time_in_one_turn(tmp_path, monkeyp
             codes = sorted([(await client.read()).code for client in clients])
             assert codes == ["ERR"] + ["OVERLOADED"] * 7
             assert await clients[0]("EVAL 'return 1' 0") == 1
+
+    run(scenario())
+
+
+MEDIUM = {
+    "script": ("EVAL", "return 1", 1, "a"),
+    "large value": ("BITCOUNT", "large"),
+    "LCS": ("LCS", "a", "a"),
+    "pattern": ("CONFIG", "GET", "*"),
+    "listing": ("KEYS", "*"),
+    "table": ("COMMAND",),
+    "connections": ("CLIENT", "LIST"),
+}
+
+
+@pytest.mark.parametrize("name", MEDIUM)
+def test_work_of_a_few_ms_counts_toward_the_limit_of_a_turn(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(budget, "MAX_CPU_S", 0.05)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            *clients, quick = [await cluster.redis() for _ in range(41)]
+            await quick("MSET a v large", bytes(50_000))
+            await quick(*MEDIUM[name])
+            server, ticks = cluster.server(), count()
+            server.store.budgets.clock = lambda: next(ticks) * 0.0019
+            for connection in list(server.connections)[:-1]:
+                connection.data_received(request(*MEDIUM[name]))
+            assert await quick.pipeline("PING", "GET a") == ["PONG", b"v"]
+            replies = [await client.read() for client in clients]
+            assert {one.code for one in replies if isinstance(one, Error)} == {"OVERLOADED"}
+            assert not isinstance(await quick(*MEDIUM[name]), Error)
+
+    run(scenario())
+
+
+def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            clients = [await cluster.redis() for _ in range(20)]
+            server = cluster.server()
+            server.store.budgets.clock = lambda: server.commands["echo"] * 0.3
+            for connection in server.connections:
+                connection.data_received(request("ECHO", "x" * 1000))
+            assert server.commands["echo"] == 4
+            assert [await client.read() for client in clients] == [b"x" * 1000] * 20
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("keys", [1, 300])
+def test_round_trips_to_scripts_do_not_use_up_a_transaction(tmp_path, monkeypatch, keys):
+    monkeypatch.setattr(budget, "MAX_CPU_S", 0.005)
+    monkeypatch.setattr(budget, "MAX_ROUND_TRIPS_S", 0.05 if keys == 1 else 0.02)
+    done = [End.DONE, 1, None, 140e-6]
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            monkeypatch.setattr(lua_workers, "ask", lambda *_: done)
+            for number, is_allowed in [(300, True), (600, keys > 1)]:
+                lines = [f"EVAL_RO 'return 1' 1 k{n % (2 * keys - 1)}" for n in range(number)]
+                *_, reply = await redis.pipeline("MULTI", *lines, "EXEC")
+                assert (reply == [1] * number) == is_allowed
 
     run(scenario())
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,7 +15,8 @@ import pytest
 from dynamo_ray.core.redis.budget import Budget, Budgets
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.redis import lua, scripts
+from dynamo_ray.redis import lua, lua_workers, scripts
+from dynamo_ray.redis.lua_messages import NO_MEMORY_EXIT
 from dynamo_ray.redis.scripts import ScriptCache
 
 
@@ -22,10 +27,8 @@ def new_budget():
 @pytest.fixture
 def evaluate():
     def evaluate(source, cell=None, budget=None):
-        def call(words):
-            cell.put(words[-1])
-
-        return lua.run(source.encode(), [b"k"], [], cell, call, budget or new_budget())
+        script = lua.Script(source.encode(), True)
+        return lua.run(script, [b"k"], [], cell, Limits(), budget or new_budget())
 
     return evaluate
 
@@ -42,6 +45,8 @@ ENDLESS = [
     "pcall(string.rep, 'x', 2^30)",
     "local s, t = ('x'):rep(1e6), {} for i = 1, 2500 do t[i] = s end redis.pcall(unpack(t))",
     "pcall(cjson.decode, '[' .. ('[],'):rep(5e6) .. '1]')",
+    "local s, t = ('x'):rep(2^20), {} redis.call('set', KEYS[1], s)"
+    " for i = 1, 99 do t[i] = redis.call('getrange', KEYS[1], i, -1) end",
     # Each of these spends its time in one call of C code, or overflows the C stack there.
     "return ('a'):rep(100):find(('a*'):rep(20) .. 'b')",
     "return ('a'):rep(2^23):find(('a'):rep(2^22) .. 'b', 1, true)",
@@ -88,35 +93,110 @@ def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
         assert str(evaluate(source, budget=budget)).startswith(lua.STOPPED)
 
 
-def test_script_after_the_loss_of_the_process_gets_a_new_one(evaluate):
+def test_garbage_of_earlier_scripts_does_not_count(evaluate):
+    source = "local t = {} for i = 1, 40 do t[i] = ('x'):rep(1000):rep(1000 + i) end return #t"
+    assert [evaluate(source) for _ in range(3)] == [40] * 3
+
+
+def test_commands_of_a_script_take_no_round_trip(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
-    process = lua._idle[-1]._process
-    process.kill()
-    process.wait()
+    sent, send = [], socket.socket.send
+    monkeypatch.setattr(socket.socket, "send", lambda *all_: sent.append(1) or send(*all_))
+    cell = Cell(b"k", Limits(), 1000, b"0", 1)
+    assert evaluate("for i = 1, 5000 do redis.call('incr', KEYS[1]) end", cell) is None
+    assert (cell.value, len(sent)) == (b"5000", 1)
+
+
+@pytest.mark.parametrize("length", [1, 101])
+def test_json_is_the_same_for_short_and_long_values(evaluate, length):
+    text = bytes(range(256))[::-1]
+    source = f"local t = {{}} for i = 0, 255 do t[256 - i] = string.char(i):rep({length}) end"
+    reply = evaluate(f"{source} return cjson.encode(t)")
+    assert b"\\u007f" in reply and b"\\/" in reply
+    assert json.loads(reply.decode("latin-1")) == [chr(one) * length for one in text]
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("whom", ["worker", "both"])
+def test_script_runs_although_its_process_was_killed_or_paused(evaluate, whom, number):
+    assert evaluate("return 1") == 1
+    server = lua_workers._idle[-1]
+    os.kill(server.worker_pid if whom == "worker" else -server._process.pid, number)
     assert evaluate("return 2") == 2
+
+
+def test_process_that_stays_silent_is_replaced(evaluate, monkeypatch):
+    assert evaluate("return 1") == 1
+    os.kill(lua_workers._idle[-1].worker_pid, signal.SIGSTOP)
+    with monkeypatch.context() as patch:
+        patch.setattr(lua_workers, "MAX_SILENCES", 1)
+        assert "did not answer" in (reply := str(evaluate("return 2")))
+    assert reply.endswith(lua.NO_EFFECT)
+    assert evaluate("return 3") == 3
+
+
+def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
+    assert evaluate("return 1") == 1
+    server = lua_workers._idle[-1]
+    monkeypatch.setattr(lua, "MAX_SCRIPT_S", 30)
+    monkeypatch.setattr(server, "_signal", lambda _: os.kill(server.worker_pid, signal.SIGKILL))
+    cell = Cell(b"k", Limits(), 1000, b"old", 1)
+    reply = str(evaluate("redis.call('del', KEYS[1]) while true do end", cell))
+    assert "signal 9" in reply and "signal 9" in caplog.text and cell.value == b"old"
+
+
+def test_scripts_stay_with_their_release_when_another_is_installed(evaluate, monkeypatch):
+    assert evaluate("return 1") == 1
+    monkeypatch.setattr(lua_workers, "installed_code", lambda: "another")
+    assert str(evaluate("return ('x'):rep(2^20):match(('x?'):rep(2^20))")).startswith(lua.STOPPED)
+    assert evaluate("return 2") == 2
+    lua_workers.close_processes()
+    assert "run `dynamo-ray upgrade`" in str(evaluate("return 3"))
 
 
 def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_path, monkeypatch):
     (tmp_path / "enum.py").write_text("raise ImportError('this is enum34')")
-    monkeypatch.setattr(lua, "_PACKAGES", str(tmp_path))
+    monkeypatch.setattr(lua_workers, "_PACKAGES", str(tmp_path))
     monkeypatch.syspath_prepend(Path(lua.__file__).parents[2])
-    lua.close_processes()
+    lua_workers.close_processes()
     assert evaluate("return 1") == 1
 
 
-def test_paused_process_does_not_block_for_ever(evaluate):
-    assert evaluate("return 1") == 1
-    lua._idle[-1]._socket.settimeout(0.2)
-    os.kill(lua._idle[-1]._process.pid, signal.SIGSTOP)
-    assert str(evaluate("return 2")).endswith(lua.NO_EFFECT)
-    assert evaluate("return 3") == 3
-
-
-def test_process_ends_with_its_connection(evaluate):
+def test_processes_end_with_their_connections(evaluate):
     evaluate("return 1")
-    process = lua._idle.pop()
-    process._socket.close()
-    assert process._process.wait(60) == 0
+    server = lua_workers._idle.pop()
+    server._control.socket.close()
+    server._worker.socket.close()
+    assert server._process.wait(60) == 0
+
+
+# These scripts take memory only in Python's code, which Lua's own limit does not see.
+WITHOUT_ADDRESS_LIMIT = [
+    "cjson.decode('[' .. ('[],'):rep(2^21) .. '1]')",
+    "cjson.encode(('\\0'):rep(2^24))",
+    "local s, t = '[' .. ('[1,2,3,4,5,6,7,8],'):rep(1e4) .. '1]', {('x'):rep(2^24), 2, 3, 4}"
+    " for i = 5, 64 do t[i] = 0 end for i = 2, 64 do t[i] = cjson.decode(s) end",
+]
+
+
+def test_memory_is_limited_by_counting_alone():
+    """As on macOS, which does not enforce RLIMIT_AS. The timer is off too."""
+    program = """if True:
+        import os, sys
+        from dynamo_ray.redis.lua_interpreter import Interpreter
+        interpreter = Interpreter()
+        for source in sys.argv[1:]:
+            if not (worker := os.fork()):
+                interpreter.run(interpreter.compile(source.encode()), [], [], None)
+                os._exit(0)
+            _, status, usage = os.wait4(worker, 0)
+            print(os.waitstatus_to_exitcode(status), usage.ru_maxrss)
+    """
+    command = [sys.executable, "-c", program, *WITHOUT_ADDRESS_LIMIT]
+    for line in subprocess.check_output(command, timeout=100).splitlines():
+        code, peak = map(int, line.split())
+        assert code == NO_MEMORY_EXIT
+        assert peak * (1 if sys.platform == "darwin" else 1024) < 300 * 2**20
 
 
 def test_metamethods_of_a_reply_do_not_run(evaluate):

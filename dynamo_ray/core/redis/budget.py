@@ -16,9 +16,13 @@ MAX_CPU_S = 1.0
 MAX_SCRIPT_S = 0.5  # the part of it that may go to scripts
 KEY_S = 20e-6  # what each key adds to it, if other clients get their turn between the keys
 COMMAND_S = 15e-6  # what each command of a transaction adds to it; a simple one needs less
-# Work of more than SLOW_S is slow. Once others have done MAX_CPU_S of it in one turn of the event
-# loop, no more of it is allowed in that turn, so that many connections cannot add up their limits.
-SLOW_S = 0.01
+# What each script adds to it for the way to its process and back, and the most that they add
+# without a turn for other clients.
+ROUND_TRIP_S, MAX_ROUND_TRIPS_S = 150e-6, 0.6
+# Once others have worked for MAX_CPU_S in one turn of the event loop, only quick work is allowed in
+# that turn, so that many connections cannot add up their limits. Work is quick if it has taken
+# less than QUICK_S, on values of up to QUICK_BYTES, in commands of up to QUICK_WORDS.
+QUICK_S, QUICK_BYTES, QUICK_WORDS = 0.002, 32 * 1024, 128
 MAX_BYTES = 256 * MIB
 ITEM_BYTES = 256  # more than an item's memory, because it also bounds the time to encode a reply
 # While all budgets together hold more than the first number, each may hold only the second.
@@ -46,14 +50,35 @@ class Budgets:
     ) -> None:
         self.clock = clock
         self.held_bytes = 0
-        self.slow_s: dict[Budget, float] = {}
-        """The slow work of this turn."""
+        self.turn = 0
+        """The number of the current turn of the event loop, among those with any work."""
         self._in_next_turn = in_next_turn
+        self._began: float | None = None  # the clock at this turn's first work
+        self._scripts_s = 0.0
+        self._waiting: list[Callable[[], None]] = []
 
-    def add_slow(self, budget: Budget, cpu_s: float) -> None:
-        if not self.slow_s:
-            self._in_next_turn(self.slow_s.clear)
-        self.slow_s[budget] = self.slow_s.get(budget, 0.0) + cpu_s
+    def turn_s(self, now: float) -> float:
+        """Return the CPU time of this turn, whether or not a budget has been charged for it."""
+        if self._began is None:
+            self._began = now
+            self._in_next_turn(self._end_turn)
+        return now - self._began + self._scripts_s
+
+    def add_script(self, cpu_s: float) -> None:
+        self._scripts_s += cpu_s
+
+    def defers(self, work: Callable[[], None]) -> bool:
+        """If this turn is used up, queue `work` for the next one, and return True."""
+        if self.turn_s(self.clock()) <= MAX_CPU_S:
+            return False
+        self._waiting.append(work)
+        return True
+
+    def _end_turn(self) -> None:
+        self.turn, self._began, self._scripts_s = self.turn + 1, None, 0.0
+        waiting, self._waiting = self._waiting, []
+        for work in waiting:
+            work()
 
 
 class Budget:
@@ -68,20 +93,24 @@ class Budget:
         "_depth",
         "_excess",
         "_max_s",
+        "_round_trips_s",
         "_since",
+        "_turn",
+        "_turn_s",
         "held_bytes",
         "script_s",
     )
 
     def __init__(self, budgets: Budgets) -> None:
-        self.held_bytes = self._depth = 0
-        self.script_s = self._cpu_s = self._since = 0.0
+        self.held_bytes = self._depth = self._turn = 0
+        self.script_s = self._cpu_s = self._since = self._round_trips_s = self._turn_s = 0.0
         self._all, self._max_s = budgets, MAX_CPU_S
         self._excess: tuple[str, str] | None = None
 
     def __enter__(self) -> None:
         if not self._depth:
             self._since = self._all.clock()
+            self._all.turn_s(self._since)
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
@@ -100,17 +129,21 @@ class Budget:
 
     def check(self) -> None:
         """Raise OverBudget if no further work may begin."""
-        running_s = self._all.clock() - self._since if self._depth else 0.0
-        if self._excess or self._cpu_s + running_s > self._max_s:
+        now = self._all.clock() if self._depth else self._since
+        running_s = now - self._since
+        if self._excess or self._cpu_s + running_s > self._max_s + self._round_trips_s:
             cause = f"the command or transaction needs more than {MAX_CPU_S:g} s of CPU time"
             raise self._exceed("ERR", cause)
-        if running_s > SLOW_S:
-            self.check_slow()
+        if running_s > QUICK_S:
+            self._check_turn(now)
 
     def check_slow(self) -> None:
         """Raise OverBudget if no work that may be slow is allowed in this turn."""
-        slow_s = self._all.slow_s
-        if sum(slow_s.values()) - slow_s.get(self, 0.0) > MAX_CPU_S:
+        self._check_turn(self._all.clock())
+
+    def _check_turn(self, now: float) -> None:
+        own_s = self._turn_s if self._turn == self._all.turn else 0.0
+        if self._all.turn_s(now) - own_s - (now - self._since if self._depth else 0.0) > MAX_CPU_S:
             cause = "the command or transaction met too many slow ones of other clients"
             raise self._exceed("OVERLOADED", cause)
 
@@ -132,7 +165,9 @@ class Budget:
     def add_script(self, cpu_s: float) -> None:
         """Count the time of a script, which the clock misses because it runs in another process."""
         self.script_s += cpu_s
+        self._round_trips_s = min(self._round_trips_s + ROUND_TRIP_S, MAX_ROUND_TRIPS_S)
         self._add_time(cpu_s)
+        self._all.add_script(cpu_s)
 
     def refund(self, cost: Cost) -> None:
         held_bytes, cpu_s, script_s = cost
@@ -142,7 +177,8 @@ class Budget:
 
     def grant(self, keys: int) -> None:
         """Allow the time for further keys, in a new turn of the event loop."""
-        self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S)
+        self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S - self._round_trips_s)
+        self._round_trips_s = 0.0
 
     def extend(self, commands: int) -> None:
         """Allow the time for a transaction's commands, whose number its size limits."""
@@ -153,8 +189,9 @@ class Budget:
 
     def _add_time(self, cpu_s: float) -> None:
         self._cpu_s += cpu_s
-        if cpu_s > SLOW_S:
-            self._all.add_slow(self, cpu_s)
+        if self._turn != self._all.turn:
+            self._turn, self._turn_s = self._all.turn, 0.0
+        self._turn_s += cpu_s
 
     def _exceed(self, code: str, cause: str) -> OverBudget:
         self._excess = self._excess or (code, cause)

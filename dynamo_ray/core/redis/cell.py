@@ -7,7 +7,8 @@ NeedsRead, and the command runs again on a cell that holds the result of a read.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
@@ -106,6 +107,18 @@ class Cell:
         recorded_ms = TIME.unpack_from(since)[0] + ttl_ms
         if ttl_ms and abs(recorded_ms - cell._expiry_ms) <= MAX_SKEW_MS:
             cell._expiry_ms = recorded_ms
+        return cell
+
+    def fields(self) -> tuple[Any, ...]:
+        """Return the plain values from which `from_fields` makes a copy, in another process."""
+        return self.key, self.now_ms, self._knowledge, self._condition, self.save()
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any], limits: Limits) -> Cell:
+        key, now_ms, knowledge, condition, saved = fields
+        cell = cls(key, limits, now_ms, None, condition)
+        cell._knowledge = knowledge
+        cell.restore(saved)
         return cell
 
     # ---- reading

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.redis.budget import Budget, Cost, OverBudget
+from dynamo_ray.core.redis.budget import QUICK_BYTES, QUICK_WORDS, Budget, Cost, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError, NeedsRead
 
 Words = Sequence[bytes]
@@ -42,6 +42,8 @@ def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
     replies: list[Any] = []
     for _, function, words, _ in steps:
         budget.check()
+        if cell.size > QUICK_BYTES or len(words) > QUICK_WORDS:
+            budget.check_slow()
         try:
             reply = function(cell, words)
         except OverBudget:
