@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
@@ -227,8 +228,11 @@ def _progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
 
     Turns Ctrl-C or a timeout into a CommandError, with `advice` as the user's next step.
     """
+    from dynamo_ray.cluster.node_plans import LESS_SPREAD
+
     try:
-        with _Bar("moving", 1.0) as bar:
+        with _Bar("moving", 1.0) as bar, warnings.catch_warnings():
+            warnings.filterwarnings("ignore", LESS_SPREAD)  # the plan has shown it
             yield lambda transfers: bar.moved(transfers.left, transfers.bytes)
     except KeyboardInterrupt as error:
         message = f"interrupted; the transfers continue in the background; {advice}"

@@ -181,7 +181,7 @@ def _placeholder_id(name: str) -> bytes:
 
 
 def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
-    from dynamo_ray.cluster.node_plans import live_nodes
+    from dynamo_ray.cluster.node_plans import live_nodes, spread_warning
     from dynamo_ray.core.membership.ring import by_name
 
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
@@ -213,6 +213,7 @@ def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
         "nodes": nodes,
         "w": status.w,
         "unsafe_partitions": list(planned.under_replicated(up, status.w)),
+        "warning": spread_warning(planned),
     }
 
 
@@ -244,3 +245,5 @@ def show_plan(shown: dict[str, Any], show: Callable[..., None]) -> None:
         f"{shown['moves']} of {shown['copies']} copies move ({share:.1%}),"
         f" about {render.size(shown['bytes'])}"
     )
+    if shown["warning"]:
+        render.log(shown["warning"], "yellow")

@@ -142,3 +142,20 @@ def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> Non
             change()
     cluster.installed["installed_level"] = LATEST
     cluster.replace_node("n1")
+
+
+@pytest.mark.parametrize(
+    ("zones", "each", "words"),
+    [("abcab", 1, "2 instead of 3 zones"), ([""] * 3, 2, "2 instead of 3 machines")],
+)
+def test_draining_the_last_node_of_a_place_warns(zones, each, words, monkeypatch) -> None:
+    cluster = Fake(monkeypatch, zones, each=each)
+    monkeypatch.setattr(node_changes, "settle", lambda *_: None)
+    monkeypatch.setattr(fleet, "set_weight", lambda *_: None)
+    members = cluster.known.ring.members
+    drained = tuple(replace(one, weight=0.0) if one.name == "n6" else one for one in members)
+    cluster.known = placed(replace(cluster.known.charter, members=drained), View())
+    with warnings.catch_warnings(action="error"):
+        cluster.drain_node("n2")
+    with pytest.warns(RuntimeWarning, match=words):
+        cluster.drain_node("n3")

@@ -338,7 +338,9 @@ class NodeChanges:
         weight = float(plain_number("weight", weight))
         from dynamo_ray.actors import fleet
 
-        _plan(self.name, node_plans.weight_planner(name, weight), force)
+        plan = _plan(self.name, node_plans.weight_planner(name, weight), force)
+        if text := node_plans.spread_warning(plan):
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
         fleet.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
 

@@ -22,6 +22,7 @@ from dynamo_ray.profiles import check_name
 
 States = Mapping[str, str]
 Planner = Callable[[Ring, States], Plan]
+LESS_SPREAD = "after this change, the copies of a key are spread over"
 _STARTING_STATES = ("starting", "recovering")
 
 
@@ -122,6 +123,21 @@ def _check_spread(change: Plan, old: Member, new: Member, states: States) -> Non
         f"replacing node {old.name!r} on the machines that are up would put two copies of a key"
         f" {shared}; start Ray on {where} with the label {MACHINE} (docs/machines.md), or force the"
         " change (--force, or force=True)"
+    )
+
+
+def spread_warning(change: Plan) -> str:
+    """Return a sentence if `change` leaves too few machines or zones to keep copies apart."""
+    before, after = (possible_spread(r.members, r.copies) for r in (change.before, change.after))
+    if after.zones < before.zones:
+        place, was, now = "zone", before.zones, after.zones
+    elif after.machines < before.machines and any(one.machine for one in change.after.members):
+        place, was, now = "machine", before.machines, after.machines
+    else:
+        return ""
+    return (
+        f"{LESS_SPREAD} {now} instead of {was} {place}s, so one failed {place} can take several of"
+        f" them; to avoid that, add a node for another {place} first"
     )
 
 

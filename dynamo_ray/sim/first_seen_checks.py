@@ -19,7 +19,7 @@ class Batch:
     answered: int | None = None
     """The time of the first answer."""
     answers: list[list[bool]] = field(default_factory=list)
-    """One for each repetition that succeeded."""
+    """The answer to each repetition that succeeded."""
 
     @property
     def granted(self) -> list[int]:

@@ -51,3 +51,10 @@ def test_invalid_ring_plan_exits_2(
 ) -> None:
     done = dr("ring", "plan", *transfer_request)
     assert done.code == 2 and sentence in done.err
+
+
+def test_ring_plan_warns_if_a_zone_is_left_without_a_node(dr: Command, carts: Threaded) -> None:
+    nodes = dr("ring", "plan", "--json").json["nodes"]
+    leaving = [word for one in nodes if one["zone"] == "b" for word in ("--remove", one["name"])]
+    assert "instead of" not in dr("ring", "plan", *leaving[:2]).err
+    assert "zones, so one failed zone" in " ".join(dr("ring", "plan", *leaving).err.split())
