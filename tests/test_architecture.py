@@ -42,7 +42,8 @@ LAYERS["core.node"] = {"core.repair"} | LAYERS["core.repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.reading"] = LAYERS["core.coordination"]
 LAYERS["core.first_seen"] = LAYERS["core.coordination"]
-LAYERS["core.redis"] = {"core.client", "core.exact"} | LAYERS["core.exact"]
+LAYERS["core.add_ons"] = {"core.first_seen"}
+LAYERS["core.redis"] = {"core.add_ons", "core.client", "core.exact"} | LAYERS["core.exact"]
 LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
 SYSTEM = {"worker_thread", "forks", "green"}

@@ -11,32 +11,33 @@ A *composite* is a set of `first_seen`, or a thread or item of LangGraph. Reader
 
 from __future__ import annotations
 
-import re
-from hashlib import blake2b, sha256
+from hashlib import sha256
 
-SET_ROOT = b"dynamo-ray:first-seen:id:"
-_SET_PART = re.compile(rb"dynamo-ray:first-seen:log:([0-9a-f]{32}):")
-_THREAD_ROOT = re.compile(rb"[^/]+/head/[^/]*")
-_THREAD_PART = re.compile(rb"([^/]+)/data/([^/]*)/[0-9a-f]{20}/(?:page/|value/|renewed\Z)")
-_ITEM_ROOT = re.compile(rb"[^/]+/item/")
-_ITEM_PART = re.compile(rb"[^/]+/piece/([0-9a-f]{64})/")
+from dynamo_ray.core.add_ons.keys import KeyKind, kind_of, set_of_log
+from dynamo_ray.core.first_seen.keys import ID_PREFIX, logs_of
+
+SET_ROOT = ID_PREFIX
 
 
 def composite_of_root(key: bytes) -> bytes | None:
     """Return an id of the composite whose root is `key`, or None if it is not a root."""
-    if key.startswith(SET_ROOT):
-        return blake2b(key.removeprefix(SET_ROOT), digest_size=16).hexdigest().encode()
-    if _ITEM_ROOT.match(key):
+    kind = kind_of(key)
+    if kind is KeyKind.SET_ID:
+        return set_of_log(logs_of(key.removeprefix(SET_ROOT)))
+    if kind is KeyKind.ITEM:
         return sha256(key).hexdigest().encode()
-    return key if _THREAD_ROOT.fullmatch(key) else None
+    return key if kind is KeyKind.HEAD else None
 
 
 def composite_of_part(key: bytes) -> bytes | None:
     """Return the id of the composite of which `key` is a part, or None if it is not a part."""
-    if found := _SET_PART.match(key) or _ITEM_PART.match(key):
-        return found[1]
-    found = _THREAD_PART.match(key)
-    return b"%b/head/%b" % (found[1], found[2]) if found else None
+    kind = kind_of(key)
+    if kind is KeyKind.SET_LOG:
+        return set_of_log(key)
+    if kind is not KeyKind.THREAD_DATA and kind is not KeyKind.ITEM_PIECE:
+        return None
+    prefix, _, name, _ = key.split(b"/", 3)
+    return name if kind is KeyKind.ITEM_PIECE else b"%b/head/%b" % (prefix, name)
 
 
 def tracks_parts(root: bytes) -> bool:

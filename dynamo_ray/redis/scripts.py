@@ -11,10 +11,10 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from dynamo_ray import runtime
+from dynamo_ray.core.add_ons.keys import SCRIPTS_PREFIX, SHA1_DIGITS
 from dynamo_ray.core.redis.budget import Budget, OverBudget
 from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.jobs import Step, Words
-from dynamo_ray.core.redis.own_keys import OWN_PREFIX
 from dynamo_ray.redis import lua
 from dynamo_ray.redis.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.lua import Script
@@ -30,8 +30,7 @@ MAX_SCRIPTS, MAX_SOURCE_BYTES = 2000, 2 * 1024 * 1024  # of all cached scripts t
 MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
 # After NOSCRIPT, redis-py loads the script and tries once more, maybe on another connection. So
 # SCRIPT LOAD also stores the source for a while, where the other coordinators find it.
-SHARED_PREFIX, SHARED_S = OWN_PREFIX + b"script:", 60
-DIGEST_BYTES = 40
+SHARED_S = 60
 NO_LUA = (
     "ERR scripts need the package lupa; run `pip install 'dynamo-ray[lua]'` on every machine of"
     " the cluster"
@@ -131,11 +130,11 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
 def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
     """Return the work that looks for an unknown script among those that were loaded elsewhere."""
     cache, digest = session.server.scripts, words[1]
-    if len(digest) != DIGEST_BYTES or cache.find(digest) is not None:
+    if len(digest) != SHA1_DIGITS or cache.find(digest) is not None:
         return None
 
     async def fetch() -> None:
-        step = Step(SHARED_PREFIX + digest.lower(), get, (), False)
+        step = Step(SCRIPTS_PREFIX + digest.lower(), get, (), False)
         with suppress(CommandError):  # after NOSCRIPT, the client sends the script
             (source,) = await session.server.store.results([step])
             if source is not None:
@@ -151,7 +150,7 @@ async def _load(session: Session, source: bytes) -> bytes:
         cell.put_own(source, cell.now_ms + 1000 * SHARED_S)
 
     with suppress(CommandError):  # it is loaded here even if the cluster is full
-        await session.server.store.results([Step(SHARED_PREFIX + digest, share, (), True)])
+        await session.server.store.results([Step(SCRIPTS_PREFIX + digest, share, (), True)])
     return digest
 
 

@@ -11,6 +11,7 @@ from itertools import chain, islice
 from typing import Any
 
 from dynamo_ray import runtime
+from dynamo_ray.core.add_ons.keys import SETS_PREFIX
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
@@ -19,7 +20,7 @@ from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
 from dynamo_ray.core.redis.jobs import ClusterError, InternalError, Job, Step, Words
 from dynamo_ray.core.redis.lanes import Request
-from dynamo_ray.core.redis.own_keys import OWN_PREFIX, is_own, may_be_head
+from dynamo_ray.core.redis.own_keys import is_own, may_be_own
 from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.redis.replies import Reply
@@ -98,8 +99,8 @@ class Store:
                 return
             # Deleted keys count toward a page's size, and there may be many more of them.
             after, size = page.end, min(4 * size, PAGE_KEYS)
-            if after.startswith(OWN_PREFIX):
-                after = max(after, OWN_PREFIX + b"\xff")
+            if after.startswith(SETS_PREFIX):
+                after = max(after, SETS_PREFIX + b"\xff")
 
     def add_job(self, job: Job) -> None:
         steps = job.steps
@@ -119,9 +120,9 @@ class Store:
 
     async def _without_own(self, keys: Sequence[bytes]) -> list[bytes]:
         keys = [key for key in keys if not is_own(key)]
-        if steps := [Step(key, _key_if_own, (), False) for key in keys if may_be_head(key)]:
-            heads = set(await self.results(steps))
-            return [key for key in keys if key not in heads]
+        if steps := [Step(key, _key_if_own, (), False) for key in keys if may_be_own(key)]:
+            own = set(await self.results(steps))
+            return [key for key in keys if key not in own]
         return keys
 
     async def _page(self, request: ClientRange) -> RangeDone:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 
+import msgpack
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
+from dynamo_ray.langgraph.records import Head, encode_head
+from dynamo_ray.langgraph.thread import random_name
 from dynamo_ray.redis import store
 from dynamo_ray.redis.commands import COMMANDS
 from tests.redis.harness import Error, serving
@@ -18,6 +21,7 @@ SET K v; SET K v XX; SETEX K 9 v; PSETEX K 9 v; GETSET K v; GETDEL K; GETEX K EX
 APPEND K v; SETRANGE K 0 v; INCR K; INCRBY K 2; DECR K; DECRBY K 2; SETBIT K 99999 1;
 BITFIELD K SET u8 99999 1; EXPIRE K 9; EXPIRE K 9 LT; PEXPIRE K 0; EXPIREAT K 1; PEXPIREAT K 1;
 DEL K; UNLINK K; MSET K v; COPY mine K REPLACE; EVAL "redis.pcall('del', KEYS[1])" 1 K"""
+OWN = "dynamo-ray:first-seen:id:crawl"
 ON_ABSENT_KEYS = ["SETNX K v", "MSETNX K v", "INCRBYFLOAT K 1"]
 
 
@@ -90,24 +94,57 @@ def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
             await client.exact.put("langgraph/turn/chat", b"token", ttl_s=100)
             assert (await redis("PERSIST langgraph/turn/chat")).code == "NOPERM"
             for line in [*ON_ABSENT_KEYS, "MSET a 1 K 1"]:
-                assert (await redis(line.replace(" K", " dynamo-ray:x"))).code == "NOPERM"
-            for line in ("SET dynamo-ray:x 1", "DEL a dynamo-ray:x"):
+                assert (await redis(line.replace(" K", f" {OWN}"))).code == "NOPERM"
+            for line in (f"SET {OWN} 1", f"DEL a {OWN}"):
                 *_, reply = await redis.pipeline("MULTI", "SET a 1", line, "EXEC")
                 assert reply.code == "EXECABORT"
-            assert await redis("EXISTS a dynamo-ray:x") == 0
+            assert await redis("EXISTS a", OWN) == 0
 
     run(scenario())
 
 
-def test_keys_with_similar_names_are_ordinary(tmp_path):
-    keys = b"a/data/b/c/d git/head/main go/turn/5 langgraph:cache:x shop/item/42".split()
-    keys.append(b"toy/piece/1/2/3/4")
+SIMILAR = {
+    b"a/data/b/c/d": b"1",
+    b"a/data/b/c/renewed": b"1",
+    b"dynamo-ray:script:mine": b"1",
+    b"dynamo-ray:visits": b"1",
+    b"git/head/main": msgpack.packb([1, ["commit"] * 17]),
+    b"go/turn/5": b"0123456789abcdef0123",
+    b"go/turn/5/0123456789abcdef0123": b"1",
+    b"langgraph:cache:x": b"1",
+    b"shop/item/!sale": b'{"format":1}',
+    b"shop/item/42": b"1",
+    b"toy/piece/%b/2/3/4" % (b"a" * 64): b"1",
+}
+
+
+def test_keys_with_similar_names_are_ordinary(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "PAGE_KEYS", 2)
+    keys = list(SIMILAR)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, client = await cluster.redis(), await cluster.connect()
+            await client.exact.first_seen(["a"], name="crawl")
+            for delete, reply in [(["DEL", *keys], len(keys)), (["FLUSHDB"], "OK")]:
+                assert {await redis("SET", *pair, "EX", 99) for pair in SIMILAR.items()} == {"OK"}
+                assert await redis("KEYS *") == keys
+                assert await redis(*delete) == reply
+                assert await redis("EXISTS", *keys) == 0
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("length", [1, 31, 32, 256, 70_000])
+def test_client_cannot_write_a_key_that_it_could_not_delete(tmp_path, length):
+    head = encode_head(Head("t" * length, random_name(), random_name()))
 
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
-            assert [await redis("INCR", key) for key in keys] == [1] * len(keys)
-            assert await redis.pipeline("KEYS *", "FLUSHDB") == [keys, "OK"]
-            assert await redis("EXISTS", *keys) == 0
+            assert (await redis("SET x/head/y", head)).code == "NOPERM"
+            assert await redis("SET x/head/y", head[:5]) == "OK"
+            assert (await redis("APPEND x/head/y", head[5:])).code == "NOPERM"
+            assert await redis("DEL x/head/y") == 1
 
     run(scenario())

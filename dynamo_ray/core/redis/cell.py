@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
-from dynamo_ray.core.redis.own_keys import PROTECTED, is_head, is_own, may_be_head
+from dynamo_ray.core.redis.own_keys import PROTECTED, is_own, is_own_with, may_be_own
 from dynamo_ray.core.settings import Limits
 
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
@@ -166,8 +166,7 @@ class Cell:
     @property
     def is_own(self) -> bool:
         """True if dynamo_ray keeps the key for itself."""
-        is_doubtful = not self.is_changed and may_be_head(self.key)
-        return is_own(self.key) or (is_doubtful and is_head(self.value))
+        return is_own(self.key) or (may_be_own(self.key) and is_own_with(self.key, self.value))
 
     # ---- changing
 
@@ -193,6 +192,8 @@ class Cell:
         """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""
         self.check_size(len(value))
         self._check_owner()
+        if may_be_own(self.key) and is_own_with(self.key, value):
+            raise Refusal(PROTECTED)  # or the client could never delete it again
         if expiry_ms == KEEP and self.value is not None:
             self._value, self.is_changed = value, True
         elif 0 < expiry_ms <= self.now_ms:

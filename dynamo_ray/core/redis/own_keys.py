@@ -1,46 +1,31 @@
-"""Recognises the exact keys that dynamo_ray keeps for itself.
+"""Decides which exact keys are dynamo_ray's own.
 
 Redis clients may read them by name, but can neither list nor change them.
 """
 
 from __future__ import annotations
 
-OWN_PREFIX = b"dynamo-ray:"
+from dynamo_ray.core.add_ons.keys import AMBIGUOUS, RESERVED, SETS_PREFIX, is_value_of, kind_of
+
 PROTECTED = (
     "NOPERM dynamo_ray keeps this key for itself, as for first_seen or LangGraph, so Redis clients"
     " cannot change it; use another key, or the Python interface"
 )
-# A LangGraph key is PREFIX/KIND/REST (langgraph/layout.py), and the user may choose the prefix.
-_DEFAULT_PREFIX, _KINDS = b"langgraph", (b"head", b"turn", b"data", b"item")
-_NUMBER_DIGITS, _HASH_DIGITS = 12, 64
-_HASH_MARK = b"\xff\xff"  # before the hash that ends a shortened key
+_ALL_OWN = SETS_PREFIX, *RESERVED
 
 
 def is_own(key: bytes) -> bool:
     """Return whether the name alone shows that the key belongs to dynamo_ray."""
-    if key.startswith(OWN_PREFIX):
-        return True
-    if b"/" not in key:
-        return False
-    match key.split(b"/"):
-        case [_, b"piece", item, version, _, index]:
-            return len(item) == _HASH_DIGITS and version.isdigit() and index.isdigit()
-        case [prefix, kind, _, *_] if prefix == _DEFAULT_PREFIX:
-            return kind in _KINDS
-        case [_, b"item", *_, name]:
-            return name.startswith(b"!") or name[:-_HASH_DIGITS].endswith(_HASH_MARK)
-        case [_, b"data", _, _, b"renewed"]:
-            return True
-        case [_, b"data", _, _, b"page" | b"value", _, number, _, *_]:
-            return len(number) == _NUMBER_DIGITS and number.isdigit()
-    return False
+    kind = kind_of(key)
+    return key.startswith(_ALL_OWN) or (kind is not None and kind not in AMBIGUOUS)
 
 
-def may_be_head(key: bytes) -> bool:
-    """Return whether the key is named like a thread's head. So is `repository/head/main`."""
-    return key.count(b"/") == 2 and key.split(b"/")[1] == b"head"
+def may_be_own(key: bytes) -> bool:
+    """Return whether the key belongs to dynamo_ray if it has a certain value."""
+    return b"/" in key and kind_of(key) in AMBIGUOUS
 
 
-def is_head(value: bytes | None) -> bool:
-    """Return whether a value is a thread's head: in msgpack, a format number and a long array."""
-    return value is not None and value[:1] == b"\x92" and value[2:4] == b"\xdc\x00"
+def is_own_with(key: bytes, value: bytes | None) -> bool:
+    """Return whether a key for which `may_be_own` holds belongs to dynamo_ray."""
+    kind = kind_of(key)
+    return kind is not None and value is not None and is_value_of(kind, value)
