@@ -17,6 +17,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from dynamo_ray import runtime
+from dynamo_ray.core.add_ons.keys import TURN_MARK
 from dynamo_ray.errors import BadRequestError, DynamoError
 from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import end_epoch
@@ -36,7 +37,7 @@ class Turn:
     """A lease on one thread, for a single `with` or `async with`. See `DynamoRaySaver.turn`."""
 
     def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
-        self.token = random_name()
+        self.token = TURN_MARK + random_name()
         self._thread, self._ttl_s, self._wait_s = thread, ttl_s, wait_s
         self._connection, self._activity = thread.connection, Activity.of(thread)
         self._deadline = float("-inf")  # the lease lasts at least until then

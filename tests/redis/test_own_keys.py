@@ -87,6 +87,21 @@ def test_flush_leaves_large_items_and_those_with_long_names(tmp_path, prefix):
     run(scenario())
 
 
+@pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
+def test_lease_of_a_turn_cannot_be_deleted(tmp_path, prefix):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis, client = await cluster.redis(), await cluster.connect()
+            async with DynamoRaySaver(client, prefix=prefix).turn("chat"):
+                before = await contents(client)
+                (lease,) = [key for key in before if b"/turn/" in key]
+                assert (await redis("DEL", lease)).code == "NOPERM"
+                assert await redis.pipeline("KEYS *", "FLUSHDB") == [[], "OK"]
+                assert await contents(client) == before
+
+    run(scenario())
+
+
 def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
