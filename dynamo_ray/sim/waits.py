@@ -35,6 +35,8 @@ class OpenWait:
     client: str
     key: bytes
     after: int = 0
+    latest: int = 0
+    """The last version with a value that a wait returned. It may have expired since."""
 
     def has_missed(self, version: int) -> bool:
         return version > self.after or (self.after > 0 and not version)
@@ -87,7 +89,7 @@ class WaitingWorkload(ExactWorkload):
             worker.exact.of.setdefault(key, []).append(one)
             if not wait.has_missed(found.version):
                 self._problems.append(f"{wait} returned the version {found.version}")
-            wait.after = found.version
+            wait.after, wait.latest = found.version, found.version or wait.latest
 
     def verdicts(self) -> tuple[Verdict, ...]:
         return *super().verdicts(), Verdict("waits", tuple(self._problems))
@@ -137,7 +139,8 @@ class WaitingWorkload(ExactWorkload):
 
     def _check_woken(self, key: bytes, version: int) -> None:
         for wait in self._waits:
-            if wait.key == key and wait.has_missed(version):
+            has_seen = 0 < version == wait.latest
+            if wait.key == key and wait.has_missed(version) and not has_seen:
                 at_s = self._cluster.now_us / SECOND
                 self._problems.append(f"at {at_s:.3f} s, {wait} has missed the version {version}")
 
