@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from enum import Enum
 from typing import Any
 
 import msgpack
@@ -47,12 +48,14 @@ def _extension(value: Any) -> Any:
     for code, kind in COLLECTIONS.items():
         if type(value) is kind:
             return msgpack.ExtType(code, dumps(list(value)))
-    if type(value) is int:
+    if isinstance(value, int) and not isinstance(value, Enum):
         return msgpack.ExtType(INTEGER, hex(value).encode())
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, list):
         return list(value)
+    if isinstance(value, str) and not isinstance(value, Enum):
+        return str.__str__(value)
     try:
         return msgpack.ExtType(OBJECT, dumps(list(_serde.dumps_typed(value))))
     except TypeError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 
 from langgraph.store.base import (
@@ -28,17 +29,22 @@ from dynamo_ray.langgraph.connection import CALL_KEYS, connection_to
 from dynamo_ray.langgraph.items import Items, Stored
 
 FILTER_BATCH = 100
+NO_SEMANTIC_SEARCH = (
+    "DynamoRayStore has no semantic search, so it cannot rank by a query; use a filter,"
+    " or pass ignore_query=True to accept items in the order of their keys"
+)
 
 
 class DynamoRayStore(BaseStore):
     """A LangGraph store that keeps items in exact keys, with either kind of client.
 
     All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
-    with a filter reads at most `max_scanned` items. There is no semantic search: a search with a
-    query is rejected, unless `ignore_query` is set.
+    with a filter reads at most `max_scanned` items. There is no semantic search: a query is
+    ignored with a warning, or without one if `ignore_query` is True, or rejected if it is False.
     """
 
     supports_ttl = True
+    index_config = None  # by which callers tell that one of LangGraph's stores has no index
 
     def __init__(
         self,
@@ -47,7 +53,7 @@ class DynamoRayStore(BaseStore):
         prefix: str = "langgraph",
         ttl: TTLConfig | None = None,
         max_scanned: int = 10_000,
-        ignore_query: bool = False,
+        ignore_query: bool | None = None,
     ) -> None:
         if ttl is not None and not isinstance(ttl, Mapping):
             raise WrongTypeError(f"ttl must be a TTLConfig; pass {{'default_ttl': {ttl!r}}}")
@@ -122,10 +128,9 @@ class DynamoRayStore(BaseStore):
 
     async def _search(self, op: SearchOp) -> list[Stored]:
         if op.query and not self._ignore_query:
-            raise NotImplementedError(
-                "this store has no semantic search; use a filter instead of the query,"
-                " or pass ignore_query=True to get items in the order of their keys"
-            )
+            if self._ignore_query is not None:
+                raise NotImplementedError(NO_SEMANTIC_SEARCH)
+            warnings.warn(NO_SEMANTIC_SEARCH, stacklevel=1)
         end = _end_of_page(op)
         labels, wanted = tuple(op.namespace_prefix), op.filter or {}
         prefix = layout.items_prefix(self._prefix, labels)

@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import enum
+import random
 from collections import OrderedDict
 from contextlib import suppress
 from datetime import UTC, date, datetime
@@ -11,7 +12,7 @@ from uuid import UUID
 
 import pytest
 from langchain_core.messages import AIMessage
-from langgraph.store.base import GetOp, InvalidNamespaceError, PutOp
+from langgraph.store.base import GetOp, InvalidNamespaceError, PutOp, SearchOp
 from langgraph.store.memory import InMemoryStore
 
 from dynamo_ray import BadRequestError
@@ -70,6 +71,39 @@ def test_searches_and_listings_agree_with_the_store_in_memory(with_store):
     with_store(scenario)
 
 
+def random_op(rng):
+    namespace = tuple(rng.choices(["a", "ab", "A", "%", "_", "ü/!"], k=rng.randint(1, 2)))
+    key, plain = rng.choice(["", "k", "K", "k/1"]), [None, 0, 1, 1.5, True, "", "x", [1], {"x": 1}]
+    number = {rng.choice(["$gt", "$gte", "$lt", "$lte", "$eq", "$ne"]): rng.randint(-1, 2)}
+    wanted = rng.choice([None, {"n": number}, {"v": rng.choice(plain)}, {"v": {"$ne": "x"}}])
+    put = PutOp(namespace, key, {"n": rng.choice([-1, 0, 0.5, 2]), "v": rng.choice(plain)})
+    search = SearchOp(namespace[: rng.randint(0, 2)], wanted, 999, query=rng.choice([None, "q"]))
+    return rng.choice([put, put, put._replace(value=None), GetOp(namespace, key), search])
+
+
+def comparable(result):
+    if isinstance(result, list):
+        return sorted((*comparable(item), item.score) for item in result)
+    return result and (result.namespace, result.key, repr(result.value))
+
+
+@pytest.mark.filterwarnings("ignore:DynamoRayStore has no semantic search")
+@pytest.mark.parametrize("seed", range(2))
+def test_random_batches_agree_with_the_store_in_memory(with_store, seed):
+    async def scenario(store):
+        rng, model = random.Random(seed), InMemoryStore()
+        for _ in range(40):
+            ops = [random_op(rng) for _ in range(rng.randint(1, 6))]
+            found, expected = await store.abatch(ops), model.batch(ops)
+            assert list(map(comparable, found)) == list(map(comparable, expected)), ops
+        # The store in memory also lists namespaces that are empty or were only read.
+        used = {item.namespace for item in model.search((), limit=999)}
+        assert await store.alist_namespaces() == sorted(used)
+        assert store.index_config is model.index_config
+
+    with_store(scenario)
+
+
 @pytest.mark.parametrize(
     ("value", "operand", "expected"),
     [
@@ -112,6 +146,9 @@ def test_values_come_back_as_from_the_store_in_memory(with_store):
             assert len(found) == (value == value)
         await store.aput(("a",), "k", OrderedDict(v=OrderedDict(a=10**5000)))
         assert (await store.aget(("a",), "k")).value == {"v": {"a": 10**5000}}
+        for plain in ("\ud800", 2**70):
+            await store.aput(("a",), "k", {"v": type("Subclass", (type(plain),), {})(plain)})
+            assert (await store.aget(("a",), "k")).value == {"v": plain}
 
     with_store(scenario)
 
@@ -259,8 +296,11 @@ def test_search_reads_only_its_page_and_a_filter_only_up_to_the_limit(with_store
 
 def test_what_the_store_cannot_do_is_rejected(with_store):
     async def scenario(store):
+        strict = DynamoRayStore(store._connection.client, ignore_query=False)
+        with pytest.warns(UserWarning, match="no semantic search"):
+            await store.asearch((), query="cats")
         for error, message, call in [
-            (NotImplementedError, "no semantic search", store.asearch((), query="cats")),
+            (NotImplementedError, "no semantic search", strict.asearch((), query="cats")),
             (BadRequestError, r"operator '\$in'", store.asearch((), filter={"a": {"$in": []}})),
             (BadRequestError, "0 or more", store.asearch((), limit=-1)),
             (TypeError, "cannot be stored", store.aput(("a",), "k", {"v": object()})),
