@@ -10,11 +10,12 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dynamo_ray.langgraph.records import Head, WritesEntry
+from dynamo_ray.langgraph.records import CheckpointEntry, Head, WritesEntry
 
 # LangGraph's names for a caller's input, and for its special channels.
 NULL_TASK = "00000000-0000-0000-0000-000000000000"
 RESUME, INTERRUPT, ERROR = "__resume__", "__interrupt__", "__error__"
+PUSH = "__pregel_push"
 
 
 class Refusal(Enum):
@@ -24,13 +25,17 @@ class Refusal(Enum):
         "was continued by another run, so this run is refused;"
         " read the thread's state, and run again if that is still needed"
     )
+    BESIDE = (
+        "was continued by another run of this process, so this run is refused; run again if that is"
+        " still needed, or if a node started the other in a thread, use contextvars.copy_context"
+    )
     DELETED = "was deleted or has expired, so this run is refused; start the thread again"
     PRUNED = (
         "no longer has the checkpoint that this run continues, so the run is refused;"
         " run again from the latest checkpoint"
     )
     ANSWERED = (
-        "already has another answer to its interrupt, with steps of a run that may be alive, so"
+        "already has another answer to its interrupt, with steps of a run that is still alive, so"
         " this answer is refused; answer within saver.turn(thread_id) to end that run"
     )
     MIXED = (
@@ -38,7 +43,7 @@ class Refusal(Enum):
         " answer is refused; replace it by answering with Command(resume=value), without an id"
     )
     OUTLIVED = (
-        "was continued by the run whose node started this graph, so this graph is refused;"
+        "was in use by a node that started this graph and has ended, so this graph is refused;"
         " wait for it within the node, or give it a thread of its own"
     )
 
@@ -80,6 +85,16 @@ def refusal(head: Head, run_id: str, seen: Position | None, has_claimed: bool) -
     has_existed = has_claimed or not seen.is_empty
     is_gone = has_existed and head.value_area != seen.value_area
     return Refusal.DELETED if is_gone else Refusal.CONTINUED
+
+
+def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
+    """Return whether the head shows that a checkpoint is not the latest of its namespace."""
+    return any(
+        isinstance(one, CheckpointEntry)
+        and (one.namespace, one.is_unordered) == (checkpoint.namespace, False)
+        and one.number > checkpoint.number
+        for one in head.entries
+    )
 
 
 def claim(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:

@@ -47,9 +47,9 @@ class OpenAnswer:
             self._used[task] = _listed(answers)[self._earlier.get(task, 0) :]
             used = [answer for some in list(self._used.values()) for answer in some]
         are_same = [is_same(self._serde, self._value, answer) for answer in used]
-        if self._is_binding and not all(are_same):
-            return Refusal.ANSWERED
-        return Refusal.MIXED if not self._is_replaced and len(used) > 1 and any(are_same) else None
+        if not self._is_replaced and len(used) > 1 and any(are_same):
+            return Refusal.MIXED
+        return Refusal.ANSWERED if self._is_binding and not all(are_same) else None
 
 
 def _listed(answers: Any) -> Sequence[Any]:

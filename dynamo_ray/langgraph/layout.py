@@ -41,6 +41,9 @@ class ThreadKeys:
         self.turn = b"%b/turn/%b" % (start, name)
         self.data = b"%b/data/%b/" % (start, name)
 
+    def heartbeat(self, run_id: str) -> bytes:
+        return b"%b/%b" % (self.turn, run_id.encode())
+
     def area_of(self, key: bytes) -> str:
         return key.removeprefix(self.data).partition(b"/")[0].decode()
 

@@ -15,13 +15,14 @@ from typing import Any, cast
 from weakref import WeakValueDictionary, ref
 
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.langgraph import admission, ordering, paging
+from dynamo_ray.langgraph import admission, heartbeat, ordering, paging
 from dynamo_ray.langgraph.activity import Activity, id_for_now
-from dynamo_ray.langgraph.admission import Position, Refusal, position_of
+from dynamo_ray.langgraph.admission import NULL_TASK, Position, Refusal, position_of
 from dynamo_ray.langgraph.answers import OpenAnswer
+from dynamo_ray.langgraph.chains import Chain
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
 from dynamo_ray.langgraph.ordering import Name
-from dynamo_ray.langgraph.records import CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry, Head, WritesEntry
 from dynamo_ray.langgraph.serializing import Channels, Typed
 from dynamo_ray.langgraph.snapshot import StaleSnapshotError
 from dynamo_ray.langgraph.thread import Attempts, State, Thread, random_name
@@ -42,6 +43,7 @@ class Waiting:
     """An entry in a run's queue. After its commit, `entry` is the form in which it was stored."""
 
     entry: Entry
+    is_direct: bool = False  # it comes from the program itself, and not from LangGraph
     is_done: bool = False
 
 
@@ -54,11 +56,16 @@ class Run:
     def __init__(self, thread: Thread, turn: Turn | None) -> None:
         self.thread, self._turn = thread, turn
         self.open_answer: OpenAnswer | None = None
+        self.is_answering = False  # it works on an answer, and has stored no checkpoint since
         self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
+        self._graph: Chain | None = None
         self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
         self._predecessor = ""  # the run that its caller began before it
+        self._rival = ""  # the run that could write when this one read the thread
+        self._yields_to_rival = False
+        self._stop_heartbeat: Callable[[], object] | None = None
         self._state: State | None = None
         self._seen: Position | None = None
         self._has_claimed = self._has_cleaned_up = False
@@ -67,6 +74,8 @@ class Run:
         # By namespace: the id of the latest checkpoint, its channels' versions, and their values.
         self._reusable: dict[str, tuple[str, Mapping[str, Any], Channels]] = {}
         self._last_reads: list[tuple[str, str | None]] = []  # None if the namespace was empty
+        self._old_reads: set[Name] = set()  # checkpoints that had a successor when they were read
+        self._is_overtaken = False
         self._parent_of_read: tuple[str, str | None] | None = None
         self._committing = thread.connection.new_lock()
         self._mutex = threading.Lock()  # for the following, never held during a request
@@ -75,8 +84,9 @@ class Run:
         # The page area in which each checkpoint was last known to exist; None while it is queued.
         self._known: dict[Name, str | None] = {}
 
-    def begin(self) -> Run:
+    def begin(self, graph: Chain) -> Run:
         """Note that this is the run of a graph, which the current task or thread is starting."""
+        self._graph = graph
         self._driver, self.activity.latest_run = ref(_current_driver()), self._id
         _graph_runs[self._id], self._predecessor = self, _last_begun.get()
         _last_begun.set(self._id)
@@ -94,12 +104,17 @@ class Run:
         """Whether this process has since begun another run of a graph on the thread."""
         return self.activity.latest_run != self._id
 
+    @property
+    def is_working(self) -> bool:
+        """Whether its graph is running, and has not been refused."""
+        return self._graph is not None and self._graph.is_running and self._failure is None
+
     def knows_to_be_over(self, run_id: str) -> bool:
         """Return whether another run has certainly ended, or was left for this one."""
-        if not run_id.startswith(_process_name()):
+        if not _is_local(run_id):
             return not run_id  # a turn has ended it
         other = _graph_runs.get(run_id)
-        driver = None if other is None else other._driver()
+        driver = other._driver() if other and other.is_working else None
         if isinstance(driver, threading.Thread) and not driver.is_alive():
             return True
         is_done = isinstance(driver, asyncio.Task) and driver.done()
@@ -127,10 +142,13 @@ class Run:
         with self._mutex:
             if self._state is None:
                 self._state, self._seen = state, position_of(state.head)
+                self._rival = state.head.writer
             self._last_reads = [*self._last_reads[-1:], (namespace, checkpoint_id)]
             if checkpoint is not None:
                 self._known[namespace, checkpoint.id] = state.head.page_area
                 self._parent_of_read = namespace, checkpoint.parent
+                if self._graph is None and admission.is_superseded(state.head, checkpoint):
+                    self._old_reads.add((namespace, checkpoint.id))
 
     def offer_for_reuse(
         self, entry: CheckpointEntry, versions: Mapping[str, Any], small: Mapping[str, Typed]
@@ -162,13 +180,16 @@ class Run:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Make all further writes of the run fail."""
+        """Make all further writes fail; if for another process's answer, only if that is alive."""
         with self._mutex:
-            self._failure = ThreadMovedOnError(self.thread.id, reason.value)
+            if reason is Refusal.ANSWERED and not _is_local(self._rival):
+                self._yields_to_rival = True
+            else:
+                self._failure = ThreadMovedOnError(self.thread.id, reason.value)
 
-    async def add_checkpoint(self, entry: CheckpointEntry) -> CheckpointEntry:
+    async def add_checkpoint(self, entry: CheckpointEntry, is_direct: bool) -> CheckpointEntry:
         """Commit a checkpoint, and return it as it was stored."""
-        name, waiting = (entry.namespace, entry.id), Waiting(entry)
+        name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct)
         with self._mutex:
             self._known[name] = None
             self._has_delta_channels |= bool(entry.replays)
@@ -176,7 +197,9 @@ class Run:
         await self._commit_through(last)
         return cast(CheckpointEntry, waiting.entry)
 
-    async def add_writes(self, entry: WritesEntry, is_from_graph: bool, may_end_step: bool) -> None:
+    async def add_writes(
+        self, entry: WritesEntry, is_from_graph: bool, is_direct: bool, may_end_step: bool
+    ) -> None:
         """Commit a task's writes, or keep them until their checkpoint arrives.
 
         A graph may run ahead of its checkpoints. Writes are of no use without theirs, and would
@@ -188,7 +211,7 @@ class Run:
             if is_ahead and self._failure is None:
                 self._early.setdefault(name, []).append(entry)
                 return
-            last = self._enqueue(Waiting(entry))
+            last = self._enqueue(Waiting(entry, is_direct))
         # With delta channels, LangGraph holds the checkpoint back until the writes are stored.
         if is_from_graph and may_end_step and not self._has_delta_channels:
             async with self._committing():  # the next checkpoint comes only after the previous one
@@ -228,13 +251,18 @@ class Run:
         """Commit the first entries of the queue."""
         if self._state is None:
             self._state = await self.thread.read()
+        if self._yields_to_rival and not self._has_claimed:
+            if await heartbeat.is_alive(self.thread, self._rival):
+                raise ThreadMovedOnError(self.thread.id, Refusal.ANSWERED.value)
         with self._mutex:
             drafts = [waiting.entry for waiting in self._queue]
+            is_direct = self._graph is None and all(one.is_direct for one in self._queue)
         state, attempts = self._state, Attempts(self.thread)
         stored: list[Entry] = []
         while not stored:
             await attempts.next()
             try:
+                await self._admit(state.head, drafts, is_direct)
                 state, stored = await self._attempt(state, drafts)
             except StaleSnapshotError:
                 state = await self.thread.read()
@@ -243,14 +271,27 @@ class Run:
                 waiting = self._queue.popleft()
                 waiting.entry, waiting.is_done = entry, True
         self._state = state
+        self._update_heartbeat(stored)
         if not self._has_cleaned_up:
             self._has_cleaned_up = True
             with suppress(DynamoError):  # the entries are stored, and the next run tries again
                 self._state = await self.thread.clean_up(state)
 
+    def _update_heartbeat(self, stored: list[Entry]) -> None:
+        """Have a heartbeat from the first step that rests on an answer to the next checkpoint."""
+        if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
+            self.is_answering = False
+            if self._stop_heartbeat is not None:
+                self._stop_heartbeat()
+        elif self.is_answering and self._stop_heartbeat is None:
+            if any(isinstance(one, CheckpointEntry) or one.task_id != NULL_TASK for one in stored):
+                run = ref(self)
+                self._stop_heartbeat = heartbeat.start(
+                    self.thread, self._id, lambda: (one := run()) is not None and one.is_working
+                )
+
     async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
         """Try one commit. Return the thread's new state, and the entries that were stored."""
-        await self._admit(state.head, drafts)
         appended = paging.append(self._claimed(state.head), await self._placed(state.head, drafts))
         if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
             # The head must say that this run may leave pieces behind before it writes any.
@@ -301,13 +342,35 @@ class Run:
         if head.writer == self._id and self._seen is not None:
             self._has_claimed, self._seen = True, position_of(head)
 
-    async def _admit(self, head: Head, drafts: list[Entry]) -> None:
+    async def _admit(self, head: Head, drafts: list[Entry], is_direct: bool) -> None:
         await self.check_turn(head)
         reason = admission.refusal(head, self._id, self._seen, self._has_claimed)
+        if reason is Refusal.CONTINUED or (reason is None and self._is_overtaken):
+            self._is_overtaken = True
+            is_safe = is_direct and await self._need_no_latest_state(head, drafts)
+            reason = None if is_safe else Refusal.CONTINUED
         if reason is None and not await self._parents_exist(head, drafts):
             reason = Refusal.PRUNED
+        if reason is Refusal.CONTINUED and self._has_claimed and _is_local(head.writer):
+            reason = Refusal.BESIDE
         if reason is not None:
             raise ThreadMovedOnError(self.thread.id, reason.value)
+
+    async def _need_no_latest_state(self, head: Head, drafts: list[Entry]) -> bool:
+        """Return whether a direct caller's entries mean the same whatever was written meanwhile.
+
+        That holds for writes, for a fork of what was already old, and for a checkpoint that is put
+        again, unless another caller has put it again too.
+        """
+        for entry in drafts:
+            if isinstance(entry, CheckpointEntry):
+                snapshot = self.thread.snapshot(head, entry.namespace)
+                stored = await snapshot.find(entry.namespace, entry.id)
+                if stored is None and (entry.namespace, entry.parent) not in self._old_reads:
+                    return False
+                if stored and self._seen and stored.number > self._seen.entry_count:
+                    return False
+        return True
 
     async def _parents_exist(self, head: Head, drafts: list[Entry]) -> bool:
         """Return whether the new checkpoints' parents have survived any prune since they were read.
@@ -327,6 +390,10 @@ class Run:
 
 def _process_name() -> str:
     return f"{_IMPORTED}{os.getpid():x}-"
+
+
+def _is_local(run_id: str) -> bool:
+    return run_id.startswith(_process_name())
 
 
 def _current_driver() -> object:

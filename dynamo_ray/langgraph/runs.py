@@ -4,13 +4,10 @@ LangGraph's interface has no notion of a run, so it is derived from the call:
 
 - During an invocation, the config holds LangGraph's `Runtime`. Its `stream_writer` lives as long as
   the invocation, and its `control` is one object for the graph and all its subgraphs.
-- Whatever a node does with its own thread is part of its run. LangChain keeps the config of the
-  node in a context variable.
+- Whatever a node does with its own thread while it is running is part of its run.
 - `update_state` and direct callers read and then write in one context, which remembers the read
   until something else in it uses the thread.
 - Any other call is a run by itself.
-
-Nothing tells that a run has ended, so no decision may depend on being told.
 """
 
 from __future__ import annotations
@@ -19,18 +16,18 @@ import re
 import threading
 from collections.abc import Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
-from typing import Any, NamedTuple
-from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary, ref
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.runnables import RunnableConfig
 
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph.admission import Refusal
+from dynamo_ray.langgraph.chains import Chain, running_nodes, starting_graph
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
-from dynamo_ray.langgraph.records import ROOT
 from dynamo_ray.langgraph.run import Run
 from dynamo_ray.langgraph.thread import Thread
 from dynamo_ray.langgraph.turn import current_turn
@@ -47,46 +44,9 @@ class Invocation:
     """A call of a graph, with its subgraphs, on one thread."""
 
     run: Run
-    control: Any  # held so that its id stays unique
-    caller: Node | None = None  # the node whose run this graph has joined
-    newest: str = ""  # the id of the graph's latest checkpoint
-    # The tasks that have returned, failed or interrupted since then, with their checkpoints' ids.
-    ended: dict[str, str] = field(default_factory=dict)
-
-    def advance(self, checkpoint_id: str) -> None:
-        """Note the graph's new checkpoint, which implies the end of all earlier tasks."""
-        self.newest = checkpoint_id
-        for task, started_at in list(self.ended.items()):
-            if started_at < checkpoint_id:
-                self.ended.pop(task, None)
-
-
-class Place(NamedTuple):
-    """The place where a graph's node runs, according to its config."""
-
-    writer: ReferenceType[Any]
-    control: Any
-    checkpoint_id: str  # of the outermost graph, when the node was started
-    namespace: str  # holds the ids of its task and of the enclosing ones
-
-
-class Node(NamedTuple):
-    invocation: Invocation
-    place: Place
-
-    @property
-    def is_over(self) -> bool:
-        """Whether it is known to have ended. What it has started may still be going on."""
-        if any(part in self.invocation.ended for part in re.split("[:|]", self.place.namespace)):
-            return True
-        return "" < self.place.checkpoint_id < self.invocation.newest
-
-
-class Call(NamedTuple):
-    """A call of a graph or subgraph."""
-
-    invocations: dict[str, Invocation]  # by thread id
-    enclosing: tuple[Place, ...]  # the nodes within which it runs, innermost first
+    control: Any  # this and `graph` are held so that their ids stay unique
+    graph: Chain
+    caller: Chain | None  # the node whose run this graph has joined
 
 
 @dataclass
@@ -104,7 +64,8 @@ class Runs:
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()
-        self._by_writer: WeakKeyDictionary[Any, Call] = WeakKeyDictionary()
+        self._by_writer: WeakKeyDictionary[Any, dict[str, Invocation]] = WeakKeyDictionary()
+        self._by_graph: WeakValueDictionary[tuple[int, str], Invocation] = WeakValueDictionary()
         self._by_control: WeakValueDictionary[tuple[int, str], Invocation] = WeakValueDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -114,9 +75,9 @@ class Runs:
         """Return whether the call comes from an invocation that has used the thread before."""
         return self._known(thread, configurable) is not None
 
-    def invocation(self, thread: Thread, configurable: Configurable) -> Invocation | None:
+    def invocation(self, thread: Thread, config: RunnableConfig) -> Invocation | None:
         """Return the invocation that makes a call, or None if the caller is no graph."""
-        runtime: Any = configurable.get(RUNTIME)
+        runtime: Any = config["configurable"].get(RUNTIME)
         if runtime is None:
             return None
         if not hasattr(runtime, "control"):
@@ -124,68 +85,71 @@ class Runs:
         if runtime.control is None:
             return None
         with self._mutex:
-            invocation = self._known(thread, configurable)
+            invocation = self._known(thread, config["configurable"])
             if invocation is None:
-                node = self._calling_node(thread)
-                run = node.invocation.run if node else self._new_run(thread, configurable).begin()
-                invocation = Invocation(run, runtime.control, node)
+                node, outer = self._calling_node(thread)
+                graph = starting_graph(config)
+                run = outer.run if outer else self._new_run(thread, config).begin(graph)
+                invocation = Invocation(run, runtime.control, graph, node)
                 self._by_control[id(runtime.control), thread.id] = invocation
-            if runtime.stream_writer not in self._by_writer:
-                self._by_writer[runtime.stream_writer] = Call({}, self._places())
-            self._by_writer[runtime.stream_writer].invocations[thread.id] = invocation
+                if outer is None:
+                    self._by_graph[id(graph), thread.id] = invocation
+            self._by_writer.setdefault(runtime.stream_writer, {})[thread.id] = invocation
             return invocation
 
-    def for_reading(self, thread: Thread, configurable: Configurable) -> Run:
-        """Return the run for a read. Call it in the caller's context, like the other methods."""
-        if run := self._of_graph(thread, configurable):
-            return run
+    def for_reading(self, thread: Thread, config: RunnableConfig) -> list[Run]:
+        """Return the runs that may continue a read, the likeliest first.
+
+        Call it in the caller's context, like the other methods.
+        """
+        if invocation := self.invocation(thread, config):
+            return [invocation.run]
         earlier = _read_of(thread)
         previous = None if earlier is None else earlier.run
-        run = self._new_run(thread, configurable)
+        run = self._new_run(thread, config)
         if previous is not None:
             run.follow(previous)
         others = [read for read in _reads.get() if read.run is not None]
         _reads.set((*others[1 - REMEMBERED_READS :], Read(run)))
-        return run
+        _, outer = self._calling_node(thread)
+        return [run] if outer is None else [outer.run, run]  # the node may end before the write
 
     def for_writing(
         self,
         thread: Thread,
-        configurable: Configurable,
+        config: RunnableConfig,
         namespace: str,
         checkpoint_id: str | None,
         child: str = "",
     ) -> Run:
         """Return the run that adds writes, or the checkpoint `child`, to this checkpoint."""
-        invocation = self.invocation(thread, configurable)
-        if invocation and invocation.caller and invocation.caller.is_over:
+        invocation = self.invocation(thread, config)
+        if invocation and invocation.caller and not invocation.caller.is_running:
             raise ThreadMovedOnError(thread.id, Refusal.OUTLIVED.value)
-        if run := self._of_graph(thread, configurable):
+        if run := self._of_graph(thread, config):
             return run
         read = _read_of(thread)
         if read is not None and (run := read.run) is not None:
             is_made = run.has_made(namespace, child, checkpoint_id, is_from_graph=False)
             if is_made or run.has_seen(namespace, checkpoint_id):
                 return run
-        return self._new_run(thread, configurable)
+        return self._new_run(thread, config)
 
     def has_seen(
-        self, thread: Thread, configurable: Configurable, namespace: str, checkpoint_id: str
+        self, thread: Thread, config: RunnableConfig, namespace: str, checkpoint_id: str
     ) -> bool:
         """Return whether the caller's run has read or put this checkpoint."""
         read = _read_of(thread)
-        run = self._of_graph(thread, configurable) or (None if read is None else read.run)
+        run = self._of_graph(thread, config) or (None if read is None else read.run)
         return run is not None and run.has_seen(namespace, checkpoint_id)
 
-    def _of_graph(self, thread: Thread, configurable: Configurable) -> Run | None:
-        if invocation := self.invocation(thread, configurable):
-            return invocation.run
-        node = self._calling_node(thread)
-        return None if node is None else node.invocation.run
+    def _of_graph(self, thread: Thread, config: RunnableConfig) -> Run | None:
+        invocation = self.invocation(thread, config) or self._calling_node(thread)[1]
+        return None if invocation is None else invocation.run
 
-    def _new_run(self, thread: Thread, configurable: Configurable) -> Run:
+    def _new_run(self, thread: Thread, config: RunnableConfig) -> Run:
         forget_read(thread)
-        return Run(thread, current_turn(thread, configurable))
+        return Run(thread, current_turn(thread, config["configurable"]))
 
     def _known(self, thread: Thread, configurable: Configurable) -> Invocation | None:
         runtime: Any = configurable.get(RUNTIME)
@@ -193,46 +157,22 @@ class Runs:
         if control is None:
             return None
         with self._mutex:
-            call = self._by_writer.get(runtime.stream_writer)
-            if call is not None and thread.id in call.invocations:
-                return call.invocations[thread.id]
-            if not is_nested(configurable):
-                return None
+            invocation = self._by_writer.get(runtime.stream_writer, {}).get(thread.id)
+            if invocation is not None or not is_nested(configurable):
+                return invocation
             # Callers may share a control, so the context is the better guide to the parent.
-            node = self._enclosing_node(thread)
-            if node is not None and node.invocation.control is control:
-                return node.invocation
+            _, outer = self._calling_node(thread)
+            if outer is not None and outer.control is control:
+                return outer
             return self._by_control.get((id(control), thread.id))
 
-    def _calling_node(self, thread: Thread) -> Node | None:
-        """Return the node of a graph on this thread within which the caller runs."""
-        node = self._enclosing_node(thread)
-        return None if node is None or node.is_over else node
-
-    def _enclosing_node(self, thread: Thread) -> Node | None:
+    def _calling_node(self, thread: Thread) -> tuple[Chain, Invocation] | tuple[None, None]:
+        """Return the running node within which the caller runs, and its graph on this thread."""
         with self._mutex:
-            for place in self._places():
-                writer = place.writer()
-                call = None if writer is None else self._by_writer.get(writer)
-                if call is not None:
-                    invocation = call.invocations.get(thread.id)
-                else:  # a subgraph without checkpoints makes no calls, but has its parent's control
-                    invocation = self._by_control.get((id(place.control), thread.id))
-                if invocation is not None:
-                    return Node(invocation, place)
-        return None
-
-    def _places(self) -> tuple[Place, ...]:
-        """Return the nodes within which the caller runs, innermost first."""
-        ambient = (var_child_runnable_config.get() or {}).get("configurable") or {}
-        runtime: Any = ambient.get(RUNTIME)
-        if getattr(runtime, "control", None) is None:
-            return ()
-        checkpoint_id = (ambient.get("checkpoint_map") or {}).get(ROOT, "")
-        namespace = ambient.get("checkpoint_ns") or ROOT
-        place = Place(ref(runtime.stream_writer), runtime.control, checkpoint_id, namespace)
-        call = self._by_writer.get(runtime.stream_writer)
-        return place, *(() if call is None else call.enclosing)
+            for node in running_nodes():
+                if invocation := self._by_graph.get((id(node.graph), thread.id)):
+                    return node, invocation
+        return None, None
 
 
 def forget_read(thread: Thread) -> None:
@@ -244,6 +184,11 @@ def forget_read(thread: Thread) -> None:
 def is_nested(configurable: Configurable) -> bool:
     """Return whether a call comes from within a node, for instance from a subgraph."""
     return TASK_ID in configurable
+
+
+def is_direct(config: RunnableConfig) -> bool:
+    """Return whether a call comes from the program itself. LangGraph completes its configs."""
+    return "recursion_limit" not in config
 
 
 def writes_only_at_exit(configurable: Configurable) -> bool:

@@ -26,7 +26,7 @@ from dynamo_ray.client.blocking import Client
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph import activity, admission, garbage, history, rewriting, serializing
 from dynamo_ray.langgraph.activity import Activity
-from dynamo_ray.langgraph.admission import ERROR, NULL_TASK, RESUME, Refusal
+from dynamo_ray.langgraph.admission import ERROR, NULL_TASK, PUSH, RESUME, Refusal
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import Work, connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
@@ -38,6 +38,7 @@ from dynamo_ray.langgraph.runs import (
     Runs,
     check_langgraph,
     forget_read,
+    is_direct,
     is_nested,
     writes_only_at_exit,
 )
@@ -107,15 +108,16 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     def _get_tuple(self, config: RunnableConfig) -> Work[CheckpointTuple | None]:
         thread, namespace, checkpoint_id = self._address(config)
         configurable = config["configurable"]
-        run = self._runs.for_reading(thread, configurable)
-        invocation = self._runs.invocation(thread, configurable)
+        runs = self._runs.for_reading(thread, config)
+        run, invocation = runs[0], self._runs.invocation(thread, config)
         starts_graph = bool(invocation and not invocation.caller and not is_nested(configurable))
 
         async def read(state: State) -> CheckpointTuple | None:
             snapshot = thread.snapshot(state.head, namespace)
             entry = await history.select(snapshot, namespace, checkpoint_id)
             tuples = await history.load_tuples(self.serde, snapshot, [entry] if entry else [])
-            run.observe(state, namespace, entry)
+            for one in runs:
+                one.observe(state, namespace, entry)
             if starts_graph:
                 await run.check_turn(state.head)
             if entry is None:
@@ -153,6 +155,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             has_work = admission.has_work_since_answer(head, snapshot.writes_of(entry), asked)
             is_binding = has_work and not run.knows_to_be_over(head.writer)
             run.open_answer = OpenAnswer(self.serde, answer.value, is_binding)
+            run.is_answering = True
 
     def list(
         self,
@@ -198,8 +201,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             metadata or {},
         )
         invocation = None
-        if query.thread_id is not None:
-            invocation = self._runs.invocation(self._threads.named(query.thread_id), wanted)
+        if config is not None and query.thread_id is not None:
+            invocation = self._runs.invocation(self._threads.named(query.thread_id), config)
 
         def on_read(state: State, entry: CheckpointEntry) -> None:
             # A subgraph that is replayed continues a checkpoint that it has listed.
@@ -224,7 +227,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     ) -> Work[Mapping[str, DeltaChannelHistory]]:
         thread, namespace, checkpoint_id = self._address(config)
         was_read = checkpoint_id is not None and self._runs.has_seen(
-            thread, config["configurable"], namespace, checkpoint_id
+            thread, config, namespace, checkpoint_id
         )
 
         async def read(state: State) -> Mapping[str, DeltaChannelHistory]:
@@ -273,9 +276,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
     ) -> tuple[Run, Work[RunnableConfig]]:
         """Serialize a checkpoint before a node can change its values. Return how to store it."""
         thread, namespace, parent = self._address(config)
-        configurable = config["configurable"]
-        run = self._runs.for_writing(thread, configurable, namespace, parent, checkpoint["id"])
-        invocation = self._runs.invocation(thread, configurable)
+        run = self._runs.for_writing(thread, config, namespace, parent, checkpoint["id"])
+        invocation = self._runs.invocation(thread, config)
         versions = checkpoint["channel_versions"]
         old_versions = {name: one for name, one in versions.items() if name not in new_versions}
         draft, small = serializing.checkpoint_entry(
@@ -290,11 +292,9 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:
             run.activity.note_checkpoint(draft.id)
-            if namespace == ROOT:
-                invocation.advance(draft.id)
 
         async def store() -> RunnableConfig:
-            run.offer_for_reuse(await run.add_checkpoint(draft), versions, small)
+            run.offer_for_reuse(await run.add_checkpoint(draft, is_direct(config)), versions, small)
             return history.config_of(thread.id, namespace, draft.id)
 
         return run, store()
@@ -328,25 +328,27 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         thread, namespace, checkpoint_id = self._address(config)
         if checkpoint_id is None:
             raise BadRequestError("writes belong to a checkpoint; put checkpoint_id in the config")
-        run = self._runs.for_writing(thread, config["configurable"], namespace, checkpoint_id)
-        invocation = self._runs.invocation(thread, config["configurable"])
+        run = self._runs.for_writing(thread, config, namespace, checkpoint_id)
+        invocation = self._runs.invocation(thread, config)
         special = {channel: value for channel, value in writes if channel in WRITES_IDX_MAP}
         if run.open_answer is not None and RESUME in special:
             task = namespace, checkpoint_id, task_id
             if reason := run.open_answer.refusal(task, special[RESUME]):
                 run.refuse(reason)
-        if invocation is not None and namespace == ROOT:
-            invocation.ended[task_id] = checkpoint_id
+        if invocation is not None and RESUME in special and task_id == NULL_TASK:
+            run.is_answering = True
         # A cancelled node may be slow to end. The note of that must not refuse the next run.
         is_late = isinstance(special.get(ERROR), asyncio.CancelledError) and run.is_followed
         entry = serializing.writes_entry(
             self.serde, namespace, checkpoint_id, writes, task_id, path
         )
         has_results = any(channel not in special for channel, _ in writes) and task_id != NULL_TASK
+        # `update_state` adds its pushes with the config that `put` has returned.
+        is_own = is_direct(config) and all(channel != PUSH for channel, _ in writes)
 
         async def store() -> None:
             if writes and not (invocation and is_late):
-                await run.add_writes(entry, invocation is not None, may_end_step=has_results)
+                await run.add_writes(entry, invocation is not None, is_own, has_results)
 
         return run, store()
 

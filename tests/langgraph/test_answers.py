@@ -1,6 +1,7 @@
 """Answers to interrupts: a lone caller is never refused, and two callers' answers never mix."""
 
 import asyncio
+import os
 import uuid
 from collections import defaultdict
 from contextvars import Context
@@ -12,7 +13,7 @@ from langgraph.types import Command, interrupt
 
 from dynamo_ray import BadRequestError
 from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError
-from tests.langgraph.harness import DURABILITIES, Log, chain, on, twin
+from tests.langgraph.harness import DURABILITIES, Log, chain, leftovers, on, twin
 
 NULL_TASK = str(uuid.UUID(int=0))
 
@@ -85,7 +86,11 @@ def test_open_answer_to_a_later_question_can_be_finished_or_replaced(in_virtual_
     in_virtual_time(scenario)
 
 
-def test_answer_stays_open_while_its_node_runs_a_subgraph(in_virtual_time):
+@pytest.mark.parametrize("pid", [os.getpid(), 0], ids=["same process", "other process"])
+@pytest.mark.parametrize("later_s", [0, 10])
+def test_answer_stays_open_while_its_node_runs_a_subgraph(
+    in_virtual_time, monkeypatch, pid, later_s
+):
     async def scenario(saver):
         has_paid, may_end = asyncio.Event(), asyncio.Event()
 
@@ -103,10 +108,14 @@ def test_answer_stays_open_while_its_node_runs_a_subgraph(in_virtual_time):
         await graph.ainvoke({"log": []}, on())
         first = asyncio.create_task(graph.ainvoke(Command(resume="A"), on(), durability="sync"))
         await has_paid.wait()
+        await asyncio.sleep(later_s)
+        monkeypatch.setattr(os, "getpid", lambda: pid)
         with pytest.raises(ThreadMovedOnError, match="already has another answer"):
             await graph.ainvoke(Command(resume="B"), on())
         may_end.set()
         assert await first == {"log": ["A", "paid"]}
+        await asyncio.sleep(4)
+        assert await leftovers(saver) == []
 
     in_virtual_time(scenario)
 

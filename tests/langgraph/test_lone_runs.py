@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import TypedDict
 
 import anyio
 import pytest
+from langchain_core.callbacks import AsyncCallbackManager
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_stream_writer
 from langgraph.func import entrypoint, task
@@ -229,25 +230,38 @@ def test_answer_that_was_cancelled_can_be_replaced(compare, kind, in_task, by_id
     compare(program)
 
 
-@pytest.mark.parametrize("kind", ["node", "subgraph", "node with stored steps"])
-def test_answer_of_another_process_is_replaced_but_its_steps_only_in_a_turn(
-    in_virtual_time, kind, monkeypatch
+@pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
+@pytest.mark.parametrize("kind", ASKING)
+def test_answer_that_was_cancelled_in_another_process_can_be_replaced(
+    compare, kind, by_id, monkeypatch
 ):
-    async def scenario(saver):
+    async def program(saver):
         graph = ASKING[kind](saver)
-        await graph.ainvoke({"log": []}, on())
-        with monkeypatch.context() as patch, contextlib.suppress(TimeoutError):
+        (question,) = (await graph.ainvoke({"log": []}, on()))["__interrupt__"]
+        with monkeypatch.context() as patch, pytest.raises(TimeoutError) as _kept_alive:
             patch.setattr("os.getpid", lambda: 0)
-            await asyncio.wait_for(graph.ainvoke(Command(resume="approve"), on()), 1)
-        turn = contextlib.nullcontext()
-        if kind == "node with stored steps":
-            with pytest.raises(ThreadMovedOnError, match=r"answer within saver\.turn"):
-                await graph.ainvoke(Command(resume="reject"), on())
-            turn = saver.turn("t")
-        async with turn:
-            assert "reject" in str(await graph.ainvoke(Command(resume="reject"), on()))
+            await asyncio.wait_for(graph.ainvoke(Command(resume="approve"), on()), 2.5)
+        rejection = Command(resume={question.id: "reject"} if by_id else "reject")
+        return await graph.ainvoke(rejection, on())
 
-    in_virtual_time(scenario)
+    compare(program)
+
+
+def test_answer_that_was_cancelled_in_a_task_that_lives_on_can_be_replaced(compare):
+    async def program(saver):
+        async def session():
+            with pytest.raises(TimeoutError) as _kept_alive:
+                async with asyncio.timeout(1):
+                    await graph.ainvoke(Command(resume="approve"), on())
+            await asyncio.sleep(2)
+
+        graph = chain(saver, pay_with_a_subgraph)
+        await graph.ainvoke({"log": []}, on())
+        other = asyncio.create_task(session())
+        await asyncio.sleep(2)
+        return await graph.ainvoke(Command(resume="reject"), on()), await other
+
+    compare(program)
 
 
 def test_answer_that_was_stopped_from_the_keyboard_can_be_replaced(saver):
@@ -321,6 +335,62 @@ def test_node_may_use_its_own_thread(compare, action, place):
     compare(program)
 
 
+@pytest.mark.parametrize("callbacks", [list, lambda: AsyncCallbackManager([])])
+def test_parallel_nodes_may_each_call_helpers(compare, callbacks):
+    async def program(saver):
+        async def node(state):
+            await asyncio.gather(call_a_helper(saver), call_a_helper(saver))
+            return {"log": ["asked"]}
+
+        builder = StateGraph(Log).add_node("a", node).add_node("b", node)
+        graph = builder.add_edge(START, "a").add_edge(START, "b").compile(saver)
+        await graph.ainvoke({"log": []}, on() | {"callbacks": callbacks()})
+        return (await graph.aget_state(on())).values
+
+    compare(program)
+
+
+def test_helper_in_a_thread_belongs_to_the_node_only_with_its_context(saver):
+    def run(context):
+        def node(state):
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(context().run, chain(saver, "helper").invoke, state, on()).result()
+            return {"log": ["outer"]}
+
+        return chain(saver, node).invoke({"log": []}, on(), durability="sync")
+
+    assert run(copy_context) == {"log": ["outer"]}
+    with pytest.raises(ThreadMovedOnError, match="copy_context"):
+        run(Context)
+
+
+def test_task_may_call_a_helper_after_its_caller_has_returned(compare):
+    async def program(saver):
+        @task
+        async def ask():
+            await asyncio.sleep(1)
+            return await call_a_helper(saver)
+
+        async def node(state):
+            await call_a_helper(saver)
+            ask()
+            await asyncio.sleep(0.5)
+
+        builder = StateGraph(Log).add_node(node).add_node("slow", says("slow", 2))
+        graph = builder.add_edge(START, "node").add_edge(START, "slow").compile(saver)
+        return await graph.ainvoke({"log": []}, on())
+
+    compare(program)
+
+
+def test_node_may_call_a_helper_in_a_stream_that_is_resumed_in_new_contexts(saver):
+    def node(state):
+        return chain(saver, "helper").invoke({"log": []}, on())
+
+    stream = chain(saver, "a", node, node).stream({"log": []}, on(), durability="sync")
+    assert len(list(iter(lambda: Context().run(next, stream, None), None))) == 3
+
+
 def test_synchronous_task_may_call_a_helper_on_its_own_thread(saver):
     def program(saver):
         @task
@@ -333,7 +403,8 @@ def test_synchronous_task_may_call_a_helper_on_its_own_thread(saver):
     assert program(saver) == program(InMemorySaver())
 
 
-def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual_time):
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual_time, durability):
     async def scenario(saver):
         async def later(pause_s, helper):
             await asyncio.sleep(pause_s)
@@ -345,7 +416,7 @@ def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual
             await asyncio.sleep(0.5)
 
         tasks = []
-        await chain(saver, start, says("z")).ainvoke({"log": []}, on())
+        await chain(saver, start, says("z", 1)).ainvoke({"log": []}, on(), durability=durability)
         with pytest.raises(ThreadMovedOnError, match="wait for it within the node"):
             await tasks[0]
         await chain(twin(saver), says("between")).ainvoke({"log": []}, on())
@@ -354,7 +425,75 @@ def test_graph_that_outlives_the_node_that_started_it_is_a_second_run(in_virtual
     in_virtual_time(scenario)
 
 
+def test_update_that_outlives_its_node_does_not_overwrite_later_steps(in_virtual_time):
+    async def scenario(saver):
+        async def update_slowly():
+            old = await saver.aget_tuple(on())
+            await asyncio.sleep(2)
+            await saver.aput(old.config, checkpoint_of(log=["late"]), {}, {"log": 1})
+
+        async def start(state):
+            tasks.append(asyncio.create_task(update_slowly()))
+            await asyncio.sleep(1)
+
+        tasks = []
+        await chain(saver, start, says("z")).ainvoke({"log": []}, on(), durability="sync")
+        with pytest.raises(ThreadMovedOnError):
+            await tasks[0]
+
+    in_virtual_time(scenario)
+
+
 # ---- direct callers
+
+
+async def add_a_note(saver, old):
+    await saver.aput_writes(old.config, [("note", 1)], "task")
+
+
+async def rate(saver, old):
+    await saver.aput(old.config, old.checkpoint, {**old.metadata, "rating": 5}, {})
+
+
+async def fork(saver, old):
+    await saver.aput(old.config, checkpoint_of("9" * 32, log=["fork"]), {}, {"log": "9" * 32})
+
+
+@pytest.mark.parametrize(("write", "is_old"), [(add_a_note, False), (rate, False), (fork, True)])
+def test_direct_write_that_needs_no_latest_state_may_follow_another_checkpointer(
+    compare, write, is_old
+):
+    async def program(saver):
+        other = chain(saver if isinstance(saver, InMemorySaver) else twin(saver), says("a"))
+        await other.ainvoke({"log": []}, on())
+        config = (await other.aget_state(on())).parent_config if is_old else on()
+        old = await saver.aget_tuple(config)
+        await asyncio.create_task(other.ainvoke({"log": []}, on()), context=Context())
+        await write(saver, old)
+        found = await saver.aget_tuple(old.config)
+        notes = [value for _, channel, value in found.pending_writes if channel == "note"]
+        return notes, found.metadata, (await saver.aget(on()))["channel_values"]
+
+    compare(program)
+
+
+@pytest.mark.parametrize(
+    ("between", "allowed", "refused"),
+    [(fork, add_a_note, fork), (fork, rate, fork), (rate, None, rate)],
+)
+def test_direct_write_that_would_hide_another_is_refused(
+    in_virtual_time, between, allowed, refused
+):
+    async def scenario(saver):
+        await chain(saver, says("a")).ainvoke({"log": []}, on())
+        old = await saver.aget_tuple(on())
+        await between(twin(saver), old)
+        if allowed:
+            await allowed(saver, old)
+        with pytest.raises(ThreadMovedOnError):
+            await refused(saver, old)
+
+    in_virtual_time(scenario)
 
 
 @pytest.mark.parametrize("between", [run_again, update, delete])
@@ -449,7 +588,7 @@ def test_metadata_takes_what_the_savers_for_sql_take(saver):
 
 
 @pytest.mark.parametrize("durability", DURABILITIES)
-@pytest.mark.parametrize("end", ["fails", "returns beside a question"])
+@pytest.mark.parametrize("end", ["fails", "returns beside a question", "times out", "AnyIO"])
 def test_worker_that_outlives_its_node_has_runs_of_its_own(in_virtual_time, end, durability):
     async def scenario(saver):
         go, workers = asyncio.Event(), []
@@ -467,12 +606,15 @@ def test_worker_that_outlives_its_node_has_runs_of_its_own(in_virtual_time, end,
             workers.append(asyncio.create_task(worker()))
             if end == "fails":
                 raise ValueError
+            await asyncio.sleep(0 if end == "returns beside a question" else 60)
 
         builder = StateGraph(Log).add_node(start).add_edge(START, "start")
         if end == "returns beside a question":
             builder.add_node("ask", ask).add_edge(START, "ask")
-        with contextlib.suppress(ValueError):
-            await builder.compile(saver).ainvoke({"log": []}, on(), durability=durability)
+        with contextlib.suppress(ValueError, TimeoutError):
+            with anyio.move_on_after(1 if end == "AnyIO" else None):
+                async with asyncio.timeout(2):
+                    await builder.compile(saver).ainvoke({"log": []}, on(), durability=durability)
         go.set()
         both, last = await workers[0]
         (winner,) = [one for one in both if not isinstance(one, ThreadMovedOnError)]

@@ -1,0 +1,107 @@
+"""Tracks which graphs and nodes are running, through LangChain's callbacks.
+
+LangGraph tells a checkpointer neither that a node has ended nor that a run was cancelled. But
+graphs and nodes are chains, whose start and end LangChain reports, however they end.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+from weakref import WeakValueDictionary
+
+from langchain_core.callbacks import BaseCallbackHandler, BaseCallbackManager
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.tracers.context import register_configure_hook
+
+NODE_TAG, NAMESPACE, PATH = "graph:step:", "langgraph_checkpoint_ns", "langgraph_path"
+
+
+@dataclass(eq=False)
+class Chain:
+    """One call of a runnable."""
+
+    graph: Chain | None = None  # if it is a node, or a task of the functional API
+    namespace: str | None = None  # likewise
+    is_running: bool = True
+    is_graph: bool = False  # known once it has called a checkpointer
+    is_unreported: bool = False  # a graph whose id is not known before its first node starts
+
+
+_running: WeakValueDictionary[UUID, Chain] = WeakValueDictionary()
+_nodes: ContextVar[tuple[Chain, ...]] = ContextVar("dynamo_ray_nodes", default=())
+_started: ContextVar[Chain | None] = ContextVar("dynamo_ray_chain", default=None)
+
+
+class Watcher(BaseCallbackHandler):
+    """Notes each chain in the context that starts it, which its body then inherits."""
+
+    run_inline = True
+    ignore_llm = ignore_chat_model = ignore_agent = ignore_retriever = True
+    ignore_retry = ignore_custom_event = True
+
+    def __reduce__(self) -> str:
+        return "WATCHER"
+
+    def on_chain_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
+        metadata = details.get("metadata") or {}
+        if any(str(tag).startswith(NODE_TAG) for tag in details.get("tags") or ()):
+            graph = _graph_with_id(details.get("parent_run_id"))
+        else:
+            graph = _graph_of_task(metadata)
+        _running[run_id] = chain = Chain(graph, metadata.get(NAMESPACE))
+        if graph is None:
+            _started.set(chain)
+        else:
+            _nodes.set((*running_nodes(), chain))
+
+    def on_chain_end(self, *_: Any, run_id: UUID, **__: Any) -> None:
+        if chain := _running.pop(run_id, None):
+            chain.is_running = False
+
+    def on_chain_error(self, *_: Any, run_id: UUID, **__: Any) -> None:
+        self.on_chain_end(run_id=run_id)
+
+
+WATCHER = Watcher()
+# A graph chooses its callbacks before it first calls the checkpointer, so this applies to all.
+register_configure_hook(ContextVar("dynamo_ray_watcher", default=WATCHER), inheritable=True)
+
+
+def running_nodes() -> list[Chain]:
+    """Return the nodes within which the caller runs and which have not ended, outermost first."""
+    return [node for node in _nodes.get() if node.is_running]
+
+
+def starting_graph(config: RunnableConfig) -> Chain:
+    """Return the graph that is making its first call of a checkpointer, with this config."""
+    manager = config.get("callbacks")
+    if isinstance(manager, BaseCallbackManager) and WATCHER not in manager.handlers:
+        manager.add_handler(WATCHER)  # one that was made by hand gets no hooks
+    graph = _started.get()
+    if graph is None or graph.is_graph or not graph.is_running:
+        _started.set(graph := Chain(is_unreported=True))
+    graph.is_graph = True
+    return graph
+
+
+def _graph_with_id(run_id: UUID | None) -> Chain | None:
+    if run_id is None:
+        return None
+    if (graph := _started.get()) and graph.is_unreported:
+        graph.is_unreported, _running[run_id] = False, graph
+    return _running.get(run_id)
+
+
+def _graph_of_task(metadata: dict[str, Any]) -> Chain | None:
+    """Return the graph of the caller if a chain is a task, which may outlive that caller."""
+    path = metadata.get(PATH)
+    if not isinstance(path, tuple) or path[-1:] != (True,):
+        return None
+    caller = ((var_child_runnable_config.get() or {}).get("metadata") or {}).get(NAMESPACE)
+    if caller == metadata.get(NAMESPACE):  # something within the task, which has its metadata
+        return None
+    return next((node.graph for node in _nodes.get() if node.namespace == caller), None)

@@ -1,0 +1,38 @@
+"""Tells other processes that a run is still working on its answer to an interrupt.
+
+A different answer must wait for that run, but not for one that was cancelled or has died. A run
+that is wrongly taken for dead is refused at its next write, so safety does not depend on timing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.langgraph.thread import Thread
+
+INTERVAL_S, TIMEOUT_S = 1.0, 3.0
+
+
+def start(thread: Thread, run_id: str, is_working: Callable[[], bool]) -> Callable[[], object]:
+    """Write the run's key at intervals while `is_working`. Return a function that stops this."""
+
+    async def beat() -> None:
+        if not is_working():
+            stop()
+            return
+        with suppress(DynamoError):
+            await thread.connection.put_many({thread.keys.heartbeat(run_id): b""}, TIMEOUT_S)
+
+    stop = thread.connection.repeat(beat, INTERVAL_S)
+    return stop
+
+
+async def is_alive(thread: Thread, run_id: str) -> bool:
+    """Wait for the run's next heartbeat, for up to TIMEOUT_S. Return whether it came."""
+    connection, key = thread.connection, thread.keys.heartbeat(run_id)
+    before = await connection.get(key)
+    await connection.wait(key, before.version, TIMEOUT_S)
+    after = await connection.get(key)
+    return after.found and after.version != before.version
