@@ -136,6 +136,7 @@ class SharedWorkload:
         if not self.clients:
             return
         worker = Worker(self._cluster, "shared reader")
+        worker.timeout_s = 1.5  # on the slowest disks, a put that starts log segments takes 1 s
         worker.start(self._probe(worker))
         self._cluster.run(PROBE_S * len(self.keys), lambda: not worker.is_busy)
         if worker.is_busy or worker.error():
