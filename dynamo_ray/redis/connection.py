@@ -39,6 +39,7 @@ _log = logging.getLogger("dynamo_ray.redis")
 class Connection(asyncio.Protocol):
     def __init__(self, server: RedisServer) -> None:
         self._server = server
+        self._on_input = server.store.budgets.on_input
         self._output: list[bytes] = []
         self._output_bytes = self._last_reply_bytes = 0
         self._is_blocked = self._is_reading_paused = self._is_closed = False
@@ -60,6 +61,7 @@ class Connection(asyncio.Protocol):
         self._server.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
+        self._on_input(self)
         if self._is_plain and not self._pipeline.is_busy and (keys := keys_of_gets(data)):
             self._pipeline.is_busy, self._gets = True, data
             self._server.plain_gets.read(keys, self._on_values)

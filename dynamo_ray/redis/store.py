@@ -165,6 +165,7 @@ class Store:
             self._ask(message, expires, partial(self._on_reply, request))
         finished, scheduler.finished = scheduler.finished, []
         for job in finished:
+            job.end()
             try:
                 if type(first := job.replies[0]) is InternalError:
                     _log.error("unexpected error in a Redis command", exc_info=first.bug)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.redis import budget
-from dynamo_ray.redis import lua_workers
+from dynamo_ray.redis import lua_workers, store
 from dynamo_ray.redis.lua_messages import End
 from tests.redis.harness import Error, RedisClient, request, serving
 from tests.server.loopback import HOST, run
@@ -211,6 +211,24 @@ def test_work_of_a_few_ms_counts_toward_the_limit_of_a_turn(tmp_path, monkeypatc
     run(scenario())
 
 
+@pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
+def test_turn_lasts_until_all_connections_have_been_heard(tmp_path, are_new):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            for _ in range(200):
+                await cluster.redis()
+            server = cluster.server()
+            server.store.budgets.clock = lambda: server.commands["config"] * 0.01
+            connections = list(server.connections)
+            for at in range(0, 200, 40):
+                for connection in connections[at * are_new :][:40]:
+                    connection.data_received(request("CONFIG", "GET", "save"))
+                await asyncio.sleep(0)
+            assert bool(server.errors["OVERLOADED"]) == are_new
+
+    run(scenario())
+
+
 def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -254,6 +272,23 @@ def test_commands_that_run_again_after_conflicts_are_charged_once(tmp_path, monk
             clients = [await cluster.redis(name) for name in ("c1", "c2")]
             for replies in await asyncio.gather(*map(swap, clients)):
                 assert not any(isinstance(reply, Error) for reply in replies)
+
+    run(scenario())
+
+
+def test_values_that_wait_to_be_written_count(tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "CROWDED", [(500_000, 100_000)])
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            lines = [f"SETRANGE k{n} 100000 x" for n in range(10)]
+            *_, reply = await redis.pipeline("MULTI", *lines, "EXEC")
+            assert reply.code == "UNKNOWN" and await redis("DBSIZE") == 4
+            monkeypatch.setattr(store, "KEYS_AT_ONCE", 4)
+            *_, reply = await redis.pipeline("MULTI", *lines, "EXEC")
+            assert reply == [100_001] * 10
+            assert cluster.server().store.budgets.held_bytes == 0
 
     run(scenario())
 

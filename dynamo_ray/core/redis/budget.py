@@ -23,6 +23,9 @@ ROUND_TRIP_S, MAX_ROUND_TRIPS_S = 150e-6, 0.6
 # that turn, so that many connections cannot add up their limits. Work is quick if it has taken
 # less than QUICK_S, on values of up to QUICK_BYTES, in commands of up to QUICK_WORDS.
 QUICK_S, QUICK_BYTES, QUICK_WORDS = 0.002, 32 * 1024, 128
+# The loop takes the input of only some connections at a time. So a turn goes on while this many new
+# ones are heard in each iteration, because others may still be waiting behind them.
+BACKLOG_CONNECTIONS = 32
 MAX_BYTES = 256 * MIB
 ITEM_BYTES = 256  # more than an item's memory, because it also bounds the time to encode a reply
 # While all budgets together hold more than the first number, each may hold only the second.
@@ -56,6 +59,8 @@ class Budgets:
         self._began: float | None = None  # the clock at this turn's first work
         self._scripts_s = 0.0
         self._waiting: list[Callable[[], None]] = []
+        self._heard: list[object] = []  # in this iteration of the loop
+        self._heard_before: set[object] = set()  # in this turn
 
     def turn_s(self, now: float) -> float:
         """Return the CPU time of this turn, whether or not a budget has been charged for it."""
@@ -63,6 +68,10 @@ class Budgets:
             self._began = now
             self._in_next_turn(self._end_turn)
         return now - self._began + self._scripts_s
+
+    def on_input(self, connection: object) -> None:
+        if self._began is not None:
+            self._heard.append(connection)
 
     def add_script(self, cpu_s: float) -> None:
         self._scripts_s += cpu_s
@@ -75,6 +84,12 @@ class Budgets:
         return True
 
     def _end_turn(self) -> None:
+        heard, self._heard = self._heard, []
+        if len(heard) >= BACKLOG_CONNECTIONS and self._heard_before.isdisjoint(heard):
+            self._heard_before.update(heard)
+            self._in_next_turn(self._end_turn)
+            return
+        self._heard_before.clear()
         self.turn, self._began, self._scripts_s = self.turn + 1, None, 0.0
         waiting, self._waiting = self._waiting, []
         for work in waiting:
@@ -153,9 +168,13 @@ class Budget:
         if self.held_bytes > MAX_BYTES:
             cause = f"the command or transaction needs a reply of more than {MAX_BYTES >> 20} MiB"
             raise self._exceed("ERR", cause)
+        self.check_crowding()
+
+    def check_crowding(self) -> None:
+        """Raise OverBudget if this budget holds more than all the others leave for it."""
         for total, each in CROWDED:
             if self.held_bytes > each and self._all.held_bytes > total:
-                cause = "the command or transaction found the memory full of other clients' replies"
+                cause = "the command or transaction found the memory full of other clients' data"
                 raise self._exceed("OVERLOADED", cause)
 
     def add_bytes(self, count: int) -> None:

@@ -61,6 +61,7 @@ class Job:
     __slots__ = (
         "_budget",
         "_cost",
+        "_value_bytes",
         "deadline",
         "must_read",
         "needs_cluster_time",
@@ -73,6 +74,7 @@ class Job:
     def __init__(self, steps: Sequence[Step], budget: Budget, to: Any, deadline: float) -> None:
         self._budget = budget
         self._cost: Cost | None = None  # of the last run
+        self._value_bytes = 0  # of a large value that the last run has made
         self.steps = steps
         self.to = to
         self.deadline = deadline
@@ -89,10 +91,15 @@ class Job:
         budget, saved, self.replies = self._budget, cell.save(), []
         if self._cost is not None:
             budget.refund(self._cost)
-        before = budget.cost
+        before, self._value_bytes = budget.cost, 0
         try:
             with budget:
                 self.replies = run_steps(cell, self.steps, budget)
+                if cell.size > QUICK_BYTES and cell.save()[0] is not saved[0]:
+                    # A few bytes, as of SETRANGE, can make a value that waits here to be written.
+                    budget.add_bytes(cell.size)
+                    budget.check_crowding()
+                    self._value_bytes = cell.size
         except NeedsRead:
             raise
         except Exception as error:  # even a bug must not keep the key's other jobs waiting for ever
@@ -103,6 +110,11 @@ class Job:
         finally:
             after = budget.cost
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
+
+    def end(self) -> None:
+        """Stop counting the value, once it has been written or dropped."""
+        if self._value_bytes:
+            self._budget.add_bytes(-self._value_bytes)
 
     def fail(self, text: str) -> None:
         self.replies = [ClusterError(text)] * len(self.steps)
