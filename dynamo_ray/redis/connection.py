@@ -43,7 +43,7 @@ class Connection(asyncio.Protocol):
         self._output: list[bytes] = []
         self._output_bytes = self._last_reply_bytes = 0
         self._is_blocked = self._is_reading_paused = self._is_closed = False
-        self._has_input_ended = self._is_leaving = False
+        self._has_input_ended = self._is_leaving = self._drops_input = False
         self._is_plain = False  # nothing is pending or special, so GETs may take their fast path
         self._gets = b""  # the input that is on that path
         self._has_discarded: bool | None = None  # in this QUIET_S; None while input is accepted
@@ -86,9 +86,9 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._release()
 
-    def leave(self) -> None:
-        """Close the connection once the commands in flight are answered."""
-        self._is_leaving = True
+    def leave(self, finishes_input: bool) -> None:
+        """Close the connection once the commands in flight, or all that have come, are answered."""
+        self._is_leaving, self._drops_input = True, not finishes_input
         self.advance()
 
     def abort(self, reason: str = "", error: str = "") -> None:
@@ -128,7 +128,7 @@ class Connection(asyncio.Protocol):
             if self._is_deferred():
                 pipeline.is_busy = True
             while not (pipeline.is_busy or self._is_blocked or self._transport.is_closing()):
-                words = None if self._is_leaving or session.has_quit else pipeline.next_command()
+                words = None if self._drops_input or session.has_quit else pipeline.next_command()
                 if words is None:
                     self._on_idle()
                     break
@@ -188,10 +188,11 @@ class Connection(asyncio.Protocol):
         self.abort("internal_error")
 
     def _on_idle(self) -> None:
+        is_leaving = self._drops_input or (self._is_leaving and not self._has_pending_command())
         if self._pipeline.problem is not None:
             self._server.disconnects["protocol_error"] += 1
             self.send(CommandError(f"ERR Protocol error: {self._pipeline.problem}"))
-        elif not (self._has_input_ended or self._is_leaving or self.session.has_quit):
+        elif not (self._has_input_ended or is_leaving or self.session.has_quit):
             return
         self._flush()
         if self._has_input_ended or not self._pipeline.has_input:
@@ -199,6 +200,9 @@ class Connection(asyncio.Protocol):
             return
         self._pipeline.is_busy = True  # for good
         self._linger(runtime.monotonic() + LINGER_S)
+
+    def _has_pending_command(self) -> bool:
+        return self._pipeline.has_input or not self._pipeline.parser.is_between_commands
 
     def _linger(self, until: float) -> None:
         """Discard the input, and close the connection once the client has stopped sending."""

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 RETRY_S = 0.2
 POLL_S = 0.01
+# go-redis and redis-py resend the whole of a pipeline that is cut off, so it gets this time to end.
+FINISH_S = 0.5
 NEEDS_CERTIFICATES = (
     "Redis clients cannot use encrypt='secret'; encrypt the cluster with certificates instead"
 )
@@ -63,11 +65,12 @@ class RedisPort:
     async def drain(self, timeout_s: float) -> None:
         """Give the port to another coordinator, and close each connection once it is idle."""
         self._stop_listening()
-        for connection in tuple(self.server.connections):
-            connection.leave()
-        until = runtime.monotonic() + timeout_s
-        while self.server.connections and runtime.monotonic() < until:
-            await asyncio.sleep(POLL_S)
+        began = runtime.monotonic()
+        for finishes_input, wait_s in (True, min(FINISH_S, timeout_s / 2)), (False, timeout_s):
+            for connection in tuple(self.server.connections):
+                connection.leave(finishes_input)
+            while self.server.connections and runtime.monotonic() < began + wait_s:
+                await asyncio.sleep(POLL_S)
         self.close()
 
     def status(self) -> dict[str, Any]:

@@ -71,6 +71,22 @@ def test_a_coordinator_that_leaves_answers_every_command_that_it_has_run(tmp_pat
     run(scenario())
 
 
+def test_a_coordinator_that_leaves_finishes_a_pipeline_that_has_begun(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            client, server = await cluster.redis(), cluster.server()
+            data = request("INCR", "k") * 200
+            client.writer.write(data[:-7])
+            await until(lambda: server.commands["incr"])
+            ending = asyncio.create_task(cluster.coordinators["c1"].redis.drain(10))
+            await asyncio.sleep(0.1)
+            client.writer.write(data[-7:])
+            assert [await client.read() for _ in range(200)] == list(range(1, 201))
+            await asyncio.wait_for(ending, 0.3)
+
+    run(scenario())
+
+
 def test_a_client_that_does_not_read_delays_the_end_only_until_the_timeout(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
