@@ -46,7 +46,7 @@ LAYERS["core.add_ons"] = {"core.first_seen"}
 LAYERS["core.redis"] = {"core.add_ons", "core.client", "core.exact"} | LAYERS["core.exact"]
 LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
-SYSTEM = {"worker_thread", "forks", "green"}
+SYSTEM = {"worker_thread", "forks", "green", "machine"}
 LAYERS |= {name: set() for name in SYSTEM}
 LAYERS["runtime"] = SYSTEM
 BASE = {*LAYERS, "errors"} - {"runtime", *SYSTEM}
@@ -62,7 +62,7 @@ LAYERS |= {
     "wire": {"native", "runtime", "green"} | BASE,
     "storage": {"native"} | BASE,
     "redis": {"wire", "runtime"} | BASE,
-    "server": {"native", "wire", "redis", "storage", "runtime"} | BASE,
+    "server": {"native", "wire", "redis", "storage", "runtime", "machine"} | BASE,
     "actors": {"server", "wire", "storage", "profiles", "restarts", "green"} | BASE,
     "client": {"native", "wire", "resolvers", "lazily", "runtime"} | SYSTEM | BASE,
     "langgraph": {"client", "runtime"} | BASE,

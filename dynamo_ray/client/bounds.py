@@ -1,66 +1,130 @@
-"""Reads collections that are given as arguments, and refuses those that are endless or enormous.
+"""Reads collections that are given as arguments, and refuses those that cannot fit in memory.
 
-A collection that is in memory already has no limit. Others, such as generators and ranges, do.
+An iterator may be endless, so it is read in chunks. After each, a lower bound of the memory that
+the whole call needs is compared with the most that this process can have.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator, Sized
+import resource
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sized
+from itertools import chain, islice
+from operator import length_hint
 from typing import Any, TypeVar
 
+from dynamo_ray import machine
 from dynamo_ray.errors import BadRequestError
 
 T = TypeVar("T")
-MAX_ITEMS = 5_000_000
-MAX_BYTES = 512 * 2**20  # of an iterable without a length
+# The least memory for one item, apart from its text.
+LISTED_BYTES = 8  # in a list. Repeated items count as much, so that no iterator is read forever
+MEMBER_BYTES = 56  # in a set or dict
+KEY_BYTES = 250  # for a key of a batch call, with its request and its result
+SURE_BYTES = 2**20  # every process has this much, so smaller calls need not look up the limit
+CHUNK_ITEMS, CHUNK_BYTES = 2**14, 2**24
 _IN_MEMORY = list, tuple, set, frozenset, dict, *map(type, ({}.keys(), {}.values(), {}.items()))
-_TEXTS = str, bytes, bytearray
+
+
+def memory_limit() -> int:
+    """Return the most memory that the machine, the container and `ulimit` allow this process."""
+    limits = [resource.getrlimit(one)[0] for one in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    return min((one for one in (machine.memory(), *limits) if one > 0), default=sys.maxsize)
 
 
 def bounded(given: Iterable[T]) -> Iterator[T]:
-    """Return an iterator over `given` that raises BadRequestError once it has passed a limit."""
-    if isinstance(given, range) and given[MAX_ITEMS:]:
-        raise _too_much(f"{MAX_ITEMS:,} items")
-    return _bounded(iter(given), given)
+    """Iterate without reading ahead. Raises BadRequestError after more items than a list holds."""
+    items = iter(given)
+
+    def parts() -> Iterator[Iterable[T]]:
+        yield islice(items, SURE_BYTES // LISTED_BYTES)
+        for item in items:
+            yield chain([item], islice(items, memory_limit() // LISTED_BYTES))
+            for _ in items:
+                raise _too_much()
+
+    return chain.from_iterable(parts())
 
 
-def bounded_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
-    """Like `bounded`, for the items of a mapping."""
-    return _bounded(iter(mapping.items()), mapping)
+def read_distinct(
+    given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], Iterable[Any]] = iter
+) -> dict[Any, None]:
+    """Return the distinct items, as a dict's keys. Each chunk passes through `checked` first."""
+    if isinstance(given, _IN_MEMORY):
+        return dict.fromkeys(checked(list(given)))
+    if isinstance(given, range):
+        check_length(given, item_bytes)
+    held: dict[Any, None] = {}
+    read_into(held, given, item_bytes, lambda chunk: held.update(dict.fromkeys(checked(chunk))))
+    return held
 
 
-def bounded_dict(given: Any) -> dict[Any, Any]:
-    """Return `dict(given)`. Raises BadRequestError once a limit has been passed."""
-    if isinstance(given, dict):
-        return dict(given)
-    if hasattr(given, "keys"):
-        return dict(_bounded(((key, given[key]) for key in given.keys()), given))  # noqa: SIM118
-    return dict(bounded(given))
+def read_dict(given: Any, item_bytes: int) -> dict[Any, Any]:
+    """Return a dict of the items of a mapping, or of an iterable of pairs."""
+    held: dict[Any, Any] = {}
+    if isinstance(given, _IN_MEMORY):
+        held.update(given)
+    elif hasattr(given, "keys") or hasattr(given, "items"):
+        check_length(given, item_bytes)
+        keyed = not hasattr(given, "items")
+        pairs = ((key, given[key]) for key in given.keys()) if keyed else given.items()  # noqa: SIM118
+        # Many keys may share one value, so values do not count.
+        read_into(held, pairs, item_bytes, held.update, lambda chunk: text_bytes(dict(chunk)))
+    else:
+        read_into(held, given, item_bytes, held.update, _text_bytes_of_pairs)
+    return held
 
 
-def _bounded(items: Iterator[T], source: object) -> Iterator[T]:
-    if isinstance(source, _IN_MEMORY) or hasattr(source, "__array__"):
-        return items
-    return _counted(items, math.inf if isinstance(source, Sized) else MAX_BYTES)
+def text_bytes(items: Iterable[Any]) -> int:
+    return sum(map(length_hint, items))
 
 
-def _counted(items: Iterator[T], max_bytes: float) -> Iterator[T]:
-    size = 0
-    for count, item in enumerate(items):
-        if count == MAX_ITEMS:
-            raise _too_much(f"{MAX_ITEMS:,} items")
-        if isinstance(item, _TEXTS):
-            size += len(item)
-        elif isinstance(item, tuple):  # a key and its value
-            size += sum(len(part) for part in item if isinstance(part, _TEXTS))
-        if size > max_bytes:
-            raise _too_much(f"{MAX_BYTES >> 20} MiB")
-        yield item
+def _text_bytes_of_pairs(pairs: list[Any]) -> int:
+    return text_bytes(chain.from_iterable(pairs))
 
 
-def _too_much(limit: str) -> BadRequestError:
+def read_into(
+    held: list[Any] | dict[Any, Any],
+    given: Iterable[Any],
+    item_bytes: int,
+    add: Callable[[list[Any]], object],
+    kept_bytes: Callable[[list[Any]], int] = text_bytes,
+) -> None:
+    """Call `add` with each chunk of `given`. Raises BadRequestError once they cannot fit.
+
+    Each item by which `add` makes `held` grow counts as `item_bytes`, and as its share of what
+    `kept_bytes` returns for the chunk.
+    """
+    items, step, size, limit = iter(given), 16, 0, 0
+    try:
+        while chunk := list(islice(items, step)):
+            before = len(held)
+            add(chunk)
+            size += LISTED_BYTES * len(chunk)
+            if new := len(held) - before:
+                size += new * (item_bytes + kept_bytes(chunk) // len(chunk))
+            if size > SURE_BYTES and size > (limit := limit or memory_limit()):
+                raise MemoryError
+            last_bytes = max(text_bytes(chunk[-1:]), kept_bytes(chunk[-1:]))
+            step = min(2 * step, CHUNK_ITEMS, 1 + CHUNK_BYTES // (1 + last_bytes))
+    except MemoryError:
+        held.clear()
+        raise _too_much() from None
+
+
+def check_length(given: object, item_bytes: int) -> None:
+    """Raise BadRequestError if `given` has a length, and so many items cannot fit."""
+    if isinstance(given, Sized):
+        try:
+            size = len(given) * item_bytes
+        except OverflowError:
+            raise _too_much() from None
+        if size > SURE_BYTES and size > memory_limit():
+            raise _too_much()
+
+
+def _too_much() -> BadRequestError:
     return BadRequestError(
-        f"one call takes at most {limit} from a collection that is not in memory, such as an"
-        " iterator; split it into several calls"
+        f"the items of this call do not fit in the {memory_limit() // 10**6:,} MB of memory that"
+        " this process can have; pass them in batches"
     )

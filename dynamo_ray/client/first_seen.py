@@ -9,23 +9,23 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sized
 from decimal import Decimal
 from hashlib import blake2b
-from itertools import islice
 from operator import index
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray import runtime
+from dynamo_ray.client.bounds import check_length, read_into, text_bytes
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.first_seen_storage import StoredSet
 from dynamo_ray.client.ray_task import current_run, warn
 from dynamo_ray.client.reply_errors import error_of_key
 from dynamo_ray.client.requesting import ask_channel
 from dynamo_ray.client.results import ExactFound
-from dynamo_ray.client.rows import Key, key_bytes
+from dynamo_ray.client.rows import Key, key_bytes, types_of
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.first_seen.claimants import CALL_BYTES, PROCESS_BYTES, claimant, named_claimant
 from dynamo_ray.core.first_seen.keys import ID_PREFIX
-from dynamo_ray.core.first_seen.log import DAMAGED
+from dynamo_ray.core.first_seen.log import DAMAGED, MAX_INDEX_BYTES
 from dynamo_ray.core.first_seen.segments import digests_that_fit
 from dynamo_ray.core.messages.claims import DIGEST_BYTES, MAX_DIGESTS, Claimed, ClientClaim
 from dynamo_ray.core.messages.encoding import unknown_kind
@@ -43,13 +43,14 @@ if TYPE_CHECKING:
 
 TIME_OUTS = 5  # how many default time-outs a request may take, with its retries
 PAUSE_S = 0.05
-MAX_KEYS = 100_000_000  # of a call; a set holds no more
-MAX_UNCOUNTED_KEYS = 5_000_000  # from an iterator, which may be endless
+MAX_KEYS = MAX_INDEX_BYTES // DIGEST_BYTES  # more than any set holds
+KEY_BYTES = 72  # the least memory for a key's digest and its answer
+SHORT_KEY = 15  # so long a key takes no more memory than its digest
 MAX_UNFINISHED = 10_000
 REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
 NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
 TOO_OLD = "first_seen needs coordinators of a later release; run `dynamo-ray upgrade`"
-TOO_MANY = "one call of first_seen takes at most {:,} keys{}; pass them in batches"
+TOO_MANY = "a set of first_seen holds about 100 million keys; spread these over several names"
 FORGOTTEN_CALLS = (
     f"first_seen has over {MAX_UNFINISHED:,} failed calls that were not repeated, so a repetition"
     " of the oldest ones will find its own keys seen; pass call_id"
@@ -90,16 +91,31 @@ def digests_of(keys: Any) -> list[bytes]:
             f"keys must be a sequence, not {type(keys).__name__}; pass one column of the batch"
         )
     if not isinstance(keys, Sized):
-        digests = list(map(_digest, islice(keys, MAX_UNCOUNTED_KEYS + 1)))
-        if len(digests) > MAX_UNCOUNTED_KEYS:
-            raise BadRequestError(TOO_MANY.format(MAX_UNCOUNTED_KEYS, " from an iterator"))
-        return digests
-    # `len` fails for a range of more than 2**63 numbers.
-    if len(keys[: MAX_KEYS + 1] if isinstance(keys, range) else keys) > MAX_KEYS:
-        raise BadRequestError(TOO_MANY.format(MAX_KEYS, ""))
+        return _digests_of_iterator(keys)
+    check_length(keys, KEY_BYTES)
+    if isinstance(keys, range) and len(keys) > MAX_KEYS:
+        raise BadRequestError(TOO_MANY)
     # Arrays of Arrow, NumPy and pandas convert their elements much faster than a loop would.
     convert = getattr(keys, "to_pylist", None) or getattr(keys, "tolist", None)
     return list(map(_digest, convert() if convert else keys))
+
+
+def _digests_of_iterator(keys: Iterable[Any]) -> list[bytes]:
+    held: list[Any] = []
+    unhashed: list[slice] = []
+
+    def add(chunk: list[Any]) -> None:
+        # Hashing takes most of the time, so short keys wait until the iterator has proved to end.
+        if types_of(chunk) <= {str, bytes, int} and text_bytes(chunk) <= SHORT_KEY * len(chunk):
+            unhashed.append(slice(len(held), len(held) + len(chunk)))
+            held.extend(chunk)
+        else:
+            held.extend(map(_digest, chunk))
+
+    read_into(held, keys, KEY_BYTES, add, kept_bytes=lambda _: 0)
+    for part in unhashed:
+        held[part] = map(_digest, held[part])
+    return held
 
 
 def _digest(key: Any) -> bytes:

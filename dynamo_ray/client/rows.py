@@ -14,7 +14,7 @@ from types import NoneType
 from typing import Any, TypeVar
 
 from dynamo_ray import forks, runtime
-from dynamo_ray.client.bounds import bounded, bounded_dict, bounded_items
+from dynamo_ray.client.bounds import KEY_BYTES, read_dict, read_distinct
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.core.versions.repeats import TIME_BYTES
@@ -181,11 +181,14 @@ def rows_that_fit(
 def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
-    key_list = list(bounded(keys))
-    if not types_of(key_list) <= {str, bytes}:
-        # An unhashable key cannot be reported in BatchError.failures, so raise its error here.
-        key_list = [key if isinstance(key, Hashable) else key_bytes(key) for key in key_list]
-    return dict.fromkeys(key_list)
+    return read_distinct(keys, KEY_BYTES, _hashable)
+
+
+def _hashable(keys: list[Key]) -> list[Key]:
+    if types_of(keys) <= {str, bytes}:
+        return keys
+    # An unhashable key cannot be reported in BatchError.failures, so raise its error here.
+    return [key if isinstance(key, Hashable) else key_bytes(key) for key in keys]
 
 
 def valid_keys(keys: Iterable[Key]) -> Checked:
@@ -197,13 +200,12 @@ def valid_keys(keys: Iterable[Key]) -> Checked:
 
 def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
     # In the background loop, a generator could delay all clients, or deadlock by calling one.
-    if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
-        return keys  # `distinct_keys` will raise the error
-    return list(bounded(keys))
+    return list(keys if isinstance(keys, list) else distinct_keys(keys))
 
 
 def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
-    return bounded_dict(given) if isinstance(given, Mapping) and type(given) is not dict else given
+    is_lazy = isinstance(given, Mapping) and type(given) is not dict
+    return read_dict(given, KEY_BYTES) if is_lazy else given
 
 
 def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
@@ -213,7 +215,7 @@ def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key,
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
             " convert a list of pairs with dict(pairs)"
         )
-    return items if type(items) is dict else dict(bounded_items(items))
+    return items if type(items) is dict else read_dict(items, KEY_BYTES)
 
 
 def valid_items(items: Mapping[Any, Any]) -> Checked:

@@ -25,7 +25,7 @@ from dynamo_ray.actors import inquiry
 from dynamo_ray.actors.ray_selection import is_connected, parents_ray
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
-from dynamo_ray.client.bounds import bounded
+from dynamo_ray.client.bounds import KEY_BYTES, read_into
 from dynamo_ray.client.bulk_write import in_daemon_thread
 from dynamo_ray.client.channels import Channel, OpenChannel
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
@@ -182,8 +182,9 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def parse_addresses(given: str | Sequence[str]) -> list[str]:
-    several = [given] if isinstance(given, str) else given
-    several = list(bounded(several)) if isinstance(several, Iterable) else [several]
+    several: list[Any] = []
+    is_one = isinstance(given, str) or not isinstance(given, Iterable)
+    read_into(several, [given] if is_one else given, KEY_BYTES, several.extend)
     if not all(isinstance(one, str) for one in several):
         raise WrongTypeError(f"{shown(given)} is not an address; write it as 'host:port'")
     addresses = [one.strip() for one in ",".join(several).split(",") if one.strip()]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from pathlib import Path
+
+from dynamo_ray.machine import PAGE, cgroup_files, memory
 
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
@@ -14,9 +15,6 @@ SHARE = "50%"
 UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
-CGROUP_ROOT = Path("/sys/fs/cgroup")
-OWN_CGROUPS = Path("/proc/self/cgroup")
-PAGE = os.sysconf("SC_PAGE_SIZE")
 # The minimum memory for a node's data, on top of the memory of an empty process.
 MIN_DATA_BYTES = 64 * 2**20
 # Memory needed per core: enough for one storage node and half a coordinator, which use a third of
@@ -55,24 +53,13 @@ class MemoryBudget:
         return self._own
 
 
-def memory() -> int:
-    """Return the memory of this machine or container in bytes; 0 if it is unknown."""
-    known = []
-    with suppress(ValueError, OSError):
-        known.append(os.sysconf("SC_PHYS_PAGES") * PAGE)
-    for limit in _limits("memory", "memory.max", "memory.limit_in_bytes"):
-        with suppress(ValueError, OSError):
-            known.append(int(limit.read_text()))
-    return min((one for one in known if one > 0), default=0)
-
-
 def cores() -> int:
     """Return the number of CPU cores to plan for on this machine or container, at least one."""
     try:
         found = len(os.sched_getaffinity(0))
     except AttributeError:  # not on macOS
         found = os.cpu_count() or 1
-    for limit in _limits("cpu", "cpu.max", "cpu.cfs_quota_us"):
+    for limit in cgroup_files("cpu", "cpu.max", "cpu.cfs_quota_us"):
         with suppress(ValueError, OSError):  # "max", or no such file
             quota, *period = limit.read_text().split()
             period = period or [limit.with_name("cpu.cfs_period_us").read_text()]
@@ -90,17 +77,3 @@ def resident() -> int:
     except OSError:
         return 0
     return (int(pages[1]) - int(pages[2])) * PAGE
-
-
-def _limits(controller: str, name: str, v1_name: str) -> list[Path]:
-    found = []
-    with suppress(OSError):
-        for line in OWN_CGROUPS.read_text().splitlines():
-            _, kinds, path = line.split(":", 2)
-            if kinds and controller not in kinds.split(","):
-                continue
-            root, file = (CGROUP_ROOT / controller, v1_name) if kinds else (CGROUP_ROOT, name)
-            inside = root / path.lstrip("/")
-            groups = [inside, *inside.parents]
-            found += [group / file for group in groups if group.is_relative_to(root)]
-    return found

@@ -17,7 +17,7 @@ from tests.client.contract import fresh
 from tests.server.loopback import Threaded
 
 HUGE = 10**5000
-MOST = 50
+MEMORY = 4000
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +83,7 @@ def test_huge_numbers_are_accepted_where_they_mean_no_limit(where):
 
 def endless(make=str) -> Iterator:
     for number in count():
-        assert number <= 2 * MOST, "the input was read beyond the limit"
+        assert number <= MEMORY, "the input was read beyond the limit"
         yield make(number)
 
 
@@ -122,7 +122,8 @@ COLLECTION_CALLS = {
 
 @pytest.fixture
 def low_limit(monkeypatch):
-    monkeypatch.setattr(bounds, "MAX_ITEMS", MOST)
+    monkeypatch.setattr(bounds, "SURE_BYTES", 80)
+    monkeypatch.setattr(bounds, "memory_limit", lambda: MEMORY)
 
 
 @pytest.mark.parametrize("call", COLLECTION_CALLS.values(), ids=COLLECTION_CALLS)
@@ -132,29 +133,56 @@ def test_endless_collections_are_refused_at_the_limit(client, where, low_limit, 
             await call(connected)
 
     for run in (lambda: call(client), lambda: asyncio.run(call_async())):
-        with pytest.raises(BadRequestError, match="at most 50 items"):
+        with pytest.raises(BadRequestError, match="do not fit in"):
             run()
 
 
 def test_other_endless_arguments_are_refused(client, low_limit):
-    with pytest.raises(BadRequestError, match="at most 50 items"):
-        client.shared_set("s").union(endless())
-    with pytest.raises(BadRequestError, match="at most 50 items"):
+    for method in ("union", "symmetric_difference", "difference", "intersection", "isdisjoint"):
+        with pytest.raises(BadRequestError, match="do not fit in"):
+            getattr(client.shared_set("s"), method)(endless())
+    with pytest.raises(BadRequestError, match="do not fit in"):
         dynamo_ray.connect(address=endless(), token="")
 
 
-def test_iterator_of_long_items_is_refused_by_its_bytes(client):
-    with pytest.raises(BadRequestError, match="at most 512 MiB"):
-        client.get_many(repeat(bytes(2**20), 1000))
-    with pytest.raises(BadRequestError, match="at most 512 MiB"):
-        client.shared_dict("d").update(repeat(("field", bytes(2**20)), 1000))
+def test_iterator_of_long_items_is_refused_by_its_bytes(client, monkeypatch):
+    monkeypatch.setattr(bounds, "memory_limit", lambda: 10**7)
+    with pytest.raises(BadRequestError, match="the 10 MB of memory"):
+        client.get_many(endless(lambda n: f"{n:0100000}"))
+    with pytest.raises(BadRequestError, match="the 10 MB of memory"):
+        client.shared_dict("d").update(endless(lambda n: (str(n), bytes(100_000))))
 
 
 def test_collections_in_memory_have_no_limit(client, low_limit):
-    keys = list(map(str, range(2 * MOST)))
-    for given in (keys, set(keys), dict.fromkeys(keys).keys(), np.array(keys, object)):
-        assert len(client.get_many(given)) == 2 * MOST
-    assert len(client.get_many(iter(keys[:MOST]))) == MOST
+    keys = list(map(str, range(100)))
+    for given in (keys, set(keys), dict.fromkeys(keys).keys()):
+        assert len(client.get_many(given)) == 100
+    assert len(client.get_many(np.array(keys[:10], object))) == 10
+
+
+def test_long_iterator_is_accepted_if_it_fits(client):
+    many, items = 5_100_000, client.shared_set(fresh())
+    assert list(client.get_many(repeat("k", many))) == ["k"]
+    items.update(repeat(1, many))
+    items.difference_update(repeat(bytes(2**20), 1000))
+    assert items.issuperset(repeat(1, many))
+
+
+def test_comparison_reads_no_further_than_it_must(client):
+    items, numbers = client.shared_set(fresh()), count()
+    items.add(3)
+    assert not items.isdisjoint(range(HUGE)) and not items.isdisjoint(numbers)
+    assert next(numbers) == 4
+
+
+def test_limit_of_the_process_counts(monkeypatch):
+    monkeypatch.setattr(bounds.resource, "getrlimit", lambda _: (12345, -1))
+    assert bounds.memory_limit() == 12345
+
+
+def test_lack_of_memory_while_reading_is_a_refusal(client):
+    with pytest.raises(BadRequestError, match="pass them in batches"):
+        client.get_many(endless(lambda n: bytes(2**60 if n == 50 else n)))
 
 
 def test_value_that_is_enormous_only_when_packed_is_refused(client):

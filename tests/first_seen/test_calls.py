@@ -20,7 +20,7 @@ from dynamo_ray import (
     UnavailableError,
     WrongTypeError,
 )
-from dynamo_ray.client import first_seen
+from dynamo_ray.client import bounds, first_seen
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.claims import ClientClaim
@@ -295,10 +295,20 @@ def test_int_of_any_length_is_hashed_as_its_decimal_text():
     "keys", [range(10**9), range(10**30), np.broadcast_to(1, 10**9), itertools.count()]
 )
 def test_too_many_keys_are_refused_without_reading_them_all(keys, monkeypatch):
-    monkeypatch.setattr(first_seen, "MAX_UNCOUNTED_KEYS", 1000)
+    monkeypatch.setattr(bounds, "memory_limit", lambda: 2 * 10**6)
     with pytest.raises(BadRequestError, match="pass them in batches"):
         first_seen.digests_of(keys)
-    assert len(first_seen.digests_of(iter(range(1000)))) == 1000
+
+
+def test_range_that_no_set_can_hold_is_refused_whatever_the_memory(monkeypatch):
+    monkeypatch.setattr(bounds, "memory_limit", lambda: 10**12)
+    with pytest.raises(BadRequestError, match="several names"):
+        first_seen.digests_of(range(10**9))
+
+
+def test_iterator_gives_the_digests_of_its_list():
+    keys = [*range(100), *(f"{n:0100}" for n in range(100)), *map(str, range(300)), np.int8(1), b""]
+    assert first_seen.digests_of(iter(keys)) == first_seen.digests_of(keys)
 
 
 def failed_calls(count):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray import machine
 from dynamo_ray.admin.status import Status, status
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
@@ -204,8 +205,8 @@ def test_core_count_respects_container_limits(
     limits: dict[str, str],
     wanted: int,
 ) -> None:
-    monkeypatch.setattr(host, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(host, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(machine, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(machine, "OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
     (tmp_path / "own").write_text(groups)
     for name, text in limits.items():
@@ -265,6 +266,6 @@ def test_memory_size_respects_container_limits(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(limit)
     (tmp_path / "own").write_text(groups)
-    monkeypatch.setattr(host, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(host, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(machine, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(machine, "OWN_CGROUPS", tmp_path / "own")
     assert host.memory() == (least or physical)

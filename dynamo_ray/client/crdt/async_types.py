@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping
-from itertools import chain
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.client.bounds import bounded, bounded_dict
-from dynamo_ray.client.crdt.contents import checked_fields, checked_items, checked_name, dict_of
+from dynamo_ray.client.bounds import MEMBER_BYTES, read_dict
+from dynamo_ray.client.crdt.contents import (
+    checked_fields,
+    checked_items,
+    checked_name,
+    dict_of,
+    items_to_match,
+)
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.core.crdt import entries
 from dynamo_ray.errors import WrongTypeError
@@ -85,13 +90,13 @@ class AsyncSharedSet(_AsyncShared):
 
     async def difference_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items of all iterables."""
-        if unwanted := set(chain.from_iterable(map(bounded, iterables))):
+        if unwanted := set().union(*map(items_to_match, iterables)):
             await self._key.apply(entries.remove_items(unwanted, self._field))
 
     async def intersection_update(self, *iterables: Iterable[Any]) -> None:
         """Remove the items that are not in all iterables."""
         if iterables:
-            kept = set.intersection(*map(set, map(bounded, iterables)))
+            kept = set.intersection(*map(items_to_match, iterables))
             edit = entries.remove_matching(lambda one: one not in kept, self._field)
             await self._key.apply(edit)
 
@@ -137,7 +142,7 @@ class AsyncSharedDict(_AsyncShared):
     ) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
         max_bytes = self._key.client.session.settings.limits.value_bytes
-        if checked := checked_fields(bounded_dict(other) | fields, max_bytes):
+        if checked := checked_fields(read_dict(other, MEMBER_BYTES) | fields, max_bytes):
             await self._key.apply(entries.assign(checked, runtime.wall_ms()))
 
     async def discard(self, *fields: str) -> None:

@@ -21,14 +21,14 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from dynamo_ray.client.blocking_methods import BlockingMethods, wraps_async
-from dynamo_ray.client.bounds import bounded, bounded_dict
+from dynamo_ray.client.bounds import MEMBER_BYTES, bounded, read_dict
 from dynamo_ray.client.crdt.async_types import (
     NO_DEFAULT,
     AsyncSharedDict,
     AsyncSharedFlag,
     AsyncSharedSet,
 )
-from dynamo_ray.client.crdt.contents import checked_name
+from dynamo_ray.client.crdt.contents import checked_items, checked_name, items_to_match
 from dynamo_ray.client.rows import Key, key_bytes, ttl_ms_of
 
 if TYPE_CHECKING:
@@ -64,15 +64,14 @@ class _Shared(BlockingMethods):
         return f"{type(self).__name__}({self._key!r})"
 
 
-def _on_snapshot(name: str) -> Callable[..., Any]:
+def _on_snapshot(name: str, read: Callable[[Any], Any] = lambda one: one) -> Callable[..., Any]:
     """Return a method that reads the value once, and calls the method `name` of the result."""
 
     # The mixins of collections.abc would send a request for each item instead.
     def method(self: Any, *arguments: Any) -> Any:
         snapshot = self.read()
         others = (one.read() if isinstance(one, type(self)) else one for one in arguments)
-        is_operator = name.startswith("__")  # these accept only sets and dicts
-        return getattr(snapshot, name)(*(others if is_operator else map(bounded, others)))
+        return getattr(snapshot, name)(*map(read, others))
 
     method.__name__ = name
     method.__doc__ = f"Read the current contents, and return the result of their `{name}`."
@@ -121,11 +120,12 @@ class SharedSet(_Shared, MutableSet[Any]):
     __and__, __rand__ = _on_snapshot("__and__"), _on_snapshot("__rand__")
     __sub__, __rsub__ = _on_snapshot("__sub__"), _on_snapshot("__rsub__")
     __xor__, __rxor__ = _on_snapshot("__xor__"), _on_snapshot("__rxor__")
-    union, intersection = _on_snapshot("union"), _on_snapshot("intersection")
-    difference = _on_snapshot("difference")
-    symmetric_difference = _on_snapshot("symmetric_difference")
-    issubset, issuperset = _on_snapshot("issubset"), _on_snapshot("issuperset")
-    isdisjoint = _on_snapshot("isdisjoint")
+    union = _on_snapshot("union", items_to_match)
+    intersection = _on_snapshot("intersection", bounded)
+    difference = _on_snapshot("difference", bounded)
+    symmetric_difference = _on_snapshot("symmetric_difference", items_to_match)
+    issubset, issuperset = _on_snapshot("issubset", bounded), _on_snapshot("issuperset", bounded)
+    isdisjoint = _on_snapshot("isdisjoint", bounded)
 
     def copy(self) -> set[Any]:
         """Return the items as a plain set, from one read."""
@@ -145,19 +145,19 @@ class SharedSet(_Shared, MutableSet[Any]):
 
     @wraps_async(AsyncSharedSet.update)
     def update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("update", *map(_listed, iterables))
+        return self._call("update", checked_items(*iterables))
 
     @wraps_async(AsyncSharedSet.difference_update)
     def difference_update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("difference_update", *map(_listed, iterables))
+        return self._call("difference_update", *map(items_to_match, iterables))
 
     @wraps_async(AsyncSharedSet.intersection_update)
     def intersection_update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("intersection_update", *map(_listed, iterables))
+        return self._call("intersection_update", *map(items_to_match, iterables))
 
     @wraps_async(AsyncSharedSet.symmetric_difference_update)
     def symmetric_difference_update(self, iterable: Iterable[Any]) -> Any:
-        return self._call("symmetric_difference_update", _listed(iterable))
+        return self._call("symmetric_difference_update", checked_items(iterable))
 
     def clear(self) -> None:
         """Remove all items. Items that are added concurrently stay."""
@@ -182,10 +182,6 @@ class SharedSet(_Shared, MutableSet[Any]):
     def __ixor__(self, other: AbstractSet[Any]) -> Self:  # type: ignore[misc]
         self.symmetric_difference_update(other)
         return self
-
-
-def _listed(iterable: Iterable[Any]) -> list[Any]:
-    return list(bounded(iterable))
 
 
 class SharedDict(_Shared, MutableMapping[str, Any]):
@@ -245,7 +241,8 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def update(self, other: Any = (), /, **fields: Any) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
-        given = bounded_dict(other.read() if isinstance(other, SharedDict) else other) | fields
+        source = other.read() if isinstance(other, SharedDict) else other
+        given = read_dict(source, MEMBER_BYTES) | fields
         self._call("update", {field: _detached(value) for field, value in given.items()})
 
     @wraps_async(AsyncSharedDict.discard)

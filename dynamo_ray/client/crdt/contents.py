@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 
-from dynamo_ray.client.bounds import bounded
+from dynamo_ray.client.bounds import MEMBER_BYTES, read_distinct, read_into
 from dynamo_ray.client.crdt.encoding import DAMAGED, decode
 from dynamo_ray.core.crdt.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
 from dynamo_ray.core.crdt.header import is_shared
@@ -51,11 +51,20 @@ def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
 def checked_items(*iterables: Iterable[Any]) -> list[Item]:
     """Return the distinct items of the iterables. Raises BadRequestError if one is invalid."""
     items: dict[Item, None] = {}
-    for item in chain.from_iterable(map(bounded, iterables)):
-        items[_checked_item(item)] = None
+
+    def add(chunk: list[Any]) -> None:
+        is_plain = set(map(type, chunk)) <= {str, bytes, int}  # or True would pass as a repeated 1
+        items.update(dict.fromkeys(map(_checked_item, dict.fromkeys(chunk) if is_plain else chunk)))
         if len(items) > BLOCK:
             raise BadRequestError(TOO_MANY)
+
+    read_into(items, chain.from_iterable(iterables), MEMBER_BYTES, add)
     return list(items)
+
+
+def items_to_match(iterable: Iterable[Any]) -> set[Any]:
+    """Return the items that a set is compared with, which may be of any type and number."""
+    return set(read_distinct(iterable, MEMBER_BYTES))
 
 
 def _checked_item(item: Any) -> Item:

@@ -1,0 +1,37 @@
+"""Reads the memory of this machine, and the limits of the container that this process is in."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
+PAGE = os.sysconf("SC_PAGE_SIZE")
+
+
+def memory() -> int:
+    """Return the memory of this machine or container in bytes; 0 if it is unknown."""
+    known = []
+    with suppress(ValueError, OSError):
+        known.append(os.sysconf("SC_PHYS_PAGES") * PAGE)
+    for limit in cgroup_files("memory", "memory.max", "memory.limit_in_bytes"):
+        with suppress(ValueError, OSError):
+            known.append(int(limit.read_text()))
+    return min((one for one in known if one > 0), default=0)
+
+
+def cgroup_files(controller: str, name: str, v1_name: str) -> list[Path]:
+    """Return the files that may hold a limit of this process's cgroup, or of one above it."""
+    found = []
+    with suppress(OSError):
+        for line in OWN_CGROUPS.read_text().splitlines():
+            _, kinds, path = line.split(":", 2)
+            if kinds and controller not in kinds.split(","):
+                continue
+            root, file = (CGROUP_ROOT / controller, v1_name) if kinds else (CGROUP_ROOT, name)
+            inside = root / path.lstrip("/")
+            groups = [inside, *inside.parents]
+            found += [group / file for group in groups if group.is_relative_to(root)]
+    return found
