@@ -9,10 +9,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from functools import lru_cache
+from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 T = TypeVar("T")
+FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC
+RAY_THREAD = "worker.io"  # every driver and worker of Ray has a thread of this name
 
 _resets: list[Callable[[], object]] = []
 _reset_in = os.getpid()
@@ -47,8 +51,50 @@ def may_fork_without_hooks() -> bool:
     return worker_id is not None and worker_id() == 0
 
 
+def has_inherited_ray() -> bool:
+    """Return whether this process's connection to Ray was made by one from which it was forked.
+
+    This needs no hook, so it also notices a fork before the import of this module.
+    """
+    worker = getattr(sys.modules.get("ray._private.worker"), "global_worker", None)
+    return worker is not None and worker.connected and _is_inherited(worker, os.getpid())
+
+
+@lru_cache(maxsize=1)
+def _is_inherited(worker: Any, pid: int) -> bool:
+    return _has_lost_ray_threads() or _is_log_of_another(worker, pid)
+
+
+def _has_lost_ray_threads() -> bool:
+    """Return whether Linux shows that this process is a fork in which Ray's threads do not run."""
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+        threads = list(Path("/proc/self/task").iterdir())
+    except OSError:
+        return False
+    return bool(flags & FORKED_WITHOUT_EXEC) and RAY_THREAD not in map(_name_of, threads)
+
+
+def _name_of(thread: Path) -> str:
+    try:
+        return (thread / "comm").read_text(errors="replace").strip()
+    except OSError:  # it has ended
+        return ""
+
+
+def _is_log_of_another(worker: Any, pid: int) -> bool:
+    """Return whether Ray has named its log after another process, which it does on any system."""
+    try:
+        folder, id_ = Path(worker.node.get_logs_dir_path()), worker.worker_id.hex()
+        pids = {log.name.rpartition("_")[2].partition(".")[0] for log in folder.glob(f"*-{id_}_*")}
+    except (OSError, AttributeError):  # Ray is connecting or disconnecting
+        return False
+    return bool(pids) and str(pid) not in pids
+
+
 def _reset() -> None:
     global _reset_in
+    _is_inherited.cache_clear()
     for reset in _resets:
         reset()
     _reset_in = os.getpid()  # only now, so that no other thread goes on too early

@@ -46,9 +46,9 @@ LAYERS["core.add_ons"] = {"core.first_seen"}
 LAYERS["core.redis"] = {"core.add_ons", "core.client", "core.exact"} | LAYERS["core.exact"]
 LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
-SYSTEM = {"worker_thread", "forks", "green", "machine"}
+SYSTEM = {"worker_thread", "forks", "green", "machine", "subprocesses"}
 LAYERS |= {name: set() for name in SYSTEM}
-LAYERS["runtime"] = SYSTEM
+LAYERS["runtime"], LAYERS["subprocesses"] = SYSTEM, {"green"}
 BASE = {*LAYERS, "errors"} - {"runtime", *SYSTEM}
 LAYERS |= {
     "errors": BASE - {"errors"},
@@ -63,7 +63,7 @@ LAYERS |= {
     "storage": {"native"} | BASE,
     "redis": {"wire", "runtime"} | BASE,
     "server": {"native", "wire", "redis", "storage", "runtime", "machine"} | BASE,
-    "actors": {"server", "wire", "storage", "profiles", "restarts", "green"} | BASE,
+    "actors": {"server", "wire", "storage", "profiles", "restarts"} | SYSTEM | BASE,
     "client": {"native", "wire", "resolvers", "lazily", "runtime"} | SYSTEM | BASE,
     "langgraph": {"client", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,

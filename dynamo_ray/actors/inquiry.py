@@ -6,21 +6,13 @@ that, so they leave the lookup to a subprocess and never connect to Ray themselv
 
 from __future__ import annotations
 
-import json
 import os
-import posix  # unlike `os`, not patched by gevent
-import shutil
 import signal
-import subprocess
-import sys
-import time
-from contextlib import suppress
-from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from dynamo_ray import green
+from dynamo_ray import subprocesses
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import similar
 
@@ -28,11 +20,6 @@ if TYPE_CHECKING:
     from dynamo_ray.actors.fleet import ClusterInfo
 
 ANSWER_S = 60.0
-# Use this process's import paths, so that the subprocess finds the same dynamo_ray.
-_CHILD = (
-    "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
-    " from dynamo_ray.actors.inquiry import answer; answer(*sys.argv[2:])"
-)
 
 
 def ask(cluster: str, ray_address: str) -> dict[str, Any]:
@@ -41,10 +28,9 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     Returns a dict with the cluster's `charter`, `secrets`, `view`, member `addresses` and client
     `token`. Raises AuthenticationError if Ray refuses access, else ClusterNotFoundError on failure.
     """
-    paths = json.dumps(list(map(str, sys.path)))
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"
     try:
-        done = _run([_python(), "-c", _CHILD, paths, cluster, ray_address])
+        done = subprocesses.call(__name__, "answer", [cluster, ray_address], ANSWER_S)
         errors = done.stderr.decode(errors="replace").strip().splitlines()
         output, problem = done.stdout, errors[-1] if errors else f"exit code {done.returncode}"
     except TimeoutError:
@@ -61,44 +47,6 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
         kind = AuthenticationError if result["refused"] else ClusterNotFoundError
         raise kind(result["problem"])
     return result
-
-
-def _python() -> str:
-    """Return the path of Python. In uWSGI and mod_wsgi, `sys.executable` can be the server."""
-    name = "python{}.{}".format(*sys.version_info)
-    installed = shutil.which(name, path=os.path.join(sys.exec_prefix, "bin"))
-    is_python = os.path.basename(sys.executable or "").lower().startswith("python")
-    return sys.executable if is_python else installed or sys.executable
-
-
-def _run(command: list[str]) -> subprocess.CompletedProcess[bytes]:
-    """Like `subprocess.run`, which works only in the main thread once gevent has patched it."""
-    # Under `uv run` Ray would needlessly upload the current folder, however large.
-    environment = {**os.environ, "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
-    with TemporaryFile() as output, TemporaryFile() as errors:
-        files = [
-            (os.POSIX_SPAWN_DUP2, output.fileno(), 1),
-            (os.POSIX_SPAWN_DUP2, errors.fileno(), 2),
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-        ]
-        code = _wait(posix.posix_spawnp(command[0], command, environment, file_actions=files))
-        output.seek(0)
-        errors.seek(0)
-        return subprocess.CompletedProcess(command, code, output.read(), errors.read())
-
-
-def _wait(pid: int) -> int:
-    """Return the exit code of a child. Kills it and raises TimeoutError after ANSWER_S."""
-    deadline = time.monotonic() + ANSWER_S
-    with suppress(ChildProcessError):  # a server's own handler of SIGCHLD was faster
-        while not (ended := posix.waitpid(pid, os.WNOHANG))[0]:
-            if time.monotonic() > deadline:
-                os.kill(pid, signal.SIGKILL)
-                posix.waitpid(pid, 0)
-                raise TimeoutError
-            green.sleep(0.01)
-        return os.waitstatus_to_exitcode(ended[1])
-    return 0
 
 
 def answer(cluster: str, ray_address: str) -> None:

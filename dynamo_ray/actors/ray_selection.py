@@ -8,13 +8,10 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
 
+from dynamo_ray import forks
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles import LOCAL_ADDRESS, is_kept, load_profile, missing, mount_missing
-
-FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC
-RAY_THREAD = "worker.io"  # every driver and worker of Ray has a thread of this name
 
 
 class _Forked:
@@ -25,7 +22,6 @@ class _Forked:
 
     address = ""
     at_fork = ""
-    examined_in = 0  # the id of the process whose connection to Ray has been examined
 
 
 def is_connected() -> bool:
@@ -53,30 +49,9 @@ def check_fork() -> None:
 
 def _inherited_address() -> str:
     # The hooks below miss a fork before the import of this module, and a fork by uWSGI.
-    if not _Forked.address and _Forked.examined_in != os.getpid():
-        worker = getattr(sys.modules.get("ray._private.worker"), "global_worker", None)
-        if worker is not None and worker.connected:
-            if _has_lost_ray_threads():
-                _Forked.address = _ray_address()
-            _Forked.examined_in = os.getpid()
+    if not _Forked.address and forks.has_inherited_ray():
+        _Forked.address = _ray_address()
     return _Forked.address
-
-
-def _has_lost_ray_threads() -> bool:
-    """Return whether Linux shows that this process is a fork in which Ray's threads do not run."""
-    try:
-        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
-        threads = list(Path("/proc/self/task").iterdir())
-    except OSError:
-        return False
-    return bool(flags & FORKED_WITHOUT_EXEC) and RAY_THREAD not in map(_name_of, threads)
-
-
-def _name_of(thread: Path) -> str:
-    try:
-        return (thread / "comm").read_text(errors="replace").strip()
-    except OSError:  # it has ended
-        return ""
 
 
 def _ray_address() -> str:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import os
 import sys
 import warnings
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dynamo_ray import runtime
+from dynamo_ray import forks, runtime, subprocesses
 
 CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
 NO_TASK = (
@@ -26,7 +27,8 @@ IN_RAY_DATA = (
 CHILD_PROCESS = "this process was started by a Ray task and may outlive it; pass call_id"
 SUBTASK = "a task submitted this task, and would submit a new one if it ran again; pass call_id"
 ASYNC_ACTOR = "Ray does not count the attempts of an async actor's methods; pass call_id"
-FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among a process's flags in Linux
+REMIND_S = 600  # a driver may have connected, or begun other work, since the last warning
+TELL_S = 30.0
 
 
 class Run(NamedTuple):
@@ -57,25 +59,35 @@ def current_run() -> Run | None:
 
 
 def warn(text: str, stacklevel: int = 2) -> None:
-    """Issue a RuntimeWarning. A worker of Ray also tells its driver, which may not see its log."""
+    """Issue a RuntimeWarning. Within a task, also tell its driver, which may not see its output."""
     warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
-    ray = sys.modules.get("ray")
-    if ray is not None and ray.is_initialized() and not _is_forked():
+    ray, period = sys.modules.get("ray"), int(runtime.monotonic() // REMIND_S)
+    if ray is not None and ray.is_initialized() and not forks.has_inherited_ray():
         worker = ray.get_runtime_context().worker
         if worker.mode == ray.WORKER_MODE:
-            _tell_driver_once(worker, text)
+            _tell_driver_once(worker, text, period)
+            return
+    if _descends_from_a_task():
+        _tell_driver_once(None, text, period)
 
 
 @lru_cache(maxsize=100)
-def _tell_driver_once(worker: Any, text: str) -> None:
-    worker.core_worker.push_error(worker.current_job_id, "dynamo_ray", text, runtime.wall_s())
+def _tell_driver_once(worker: Any, text: str, _period: int) -> None:
+    if worker is None:
+        with suppress(OSError):  # the warning is still in this process's output
+            subprocesses.call("dynamo_ray.actors.driver_notice", "main", [text], TELL_S)
+        return
+    job = worker.current_job_id
+    if not worker.core_worker.get_current_root_detached_actor_id().is_nil():
+        job = job.nil()  # all drivers, because a detached actor outlives its own
+    worker.core_worker.push_error(job, "dynamo_ray", text, runtime.wall_s())
 
 
 def _doubt(context: Any) -> str | None:
     """Return why the id of the current task may change although its work is a repetition."""
     if context.get_task_function_name().startswith("ray.data."):
         return IN_RAY_DATA
-    if _is_forked():
+    if forks.has_inherited_ray():
         return CHILD_PROCESS
     if context.worker.core_worker.get_task_depth() > 1:
         return SUBTASK
@@ -85,13 +97,3 @@ def _doubt(context: Any) -> str | None:
 def _descends_from_a_task() -> bool:
     # The driver of a submitted job is started by an actor too, but Ray never repeats it.
     return "RAY_RAYLET_PID" in os.environ and "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ
-
-
-def _is_forked() -> bool:
-    # A fork hook would miss a fork before this module is imported.
-    try:
-        with open("/proc/self/stat", "rb") as stat:
-            return bool(int(stat.read().rpartition(b")")[2].split()[6]) & FORKED_WITHOUT_EXEC)
-    except OSError:
-        multiprocessing = sys.modules.get("multiprocessing")
-        return multiprocessing is not None and multiprocessing.parent_process() is not None

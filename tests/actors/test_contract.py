@@ -55,7 +55,6 @@ def test_async_client_connects_by_name(cluster: dynamo_ray.Cluster) -> None:
     run_for_real(work(), 30)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a fork")
 def test_fork_of_a_task_that_has_not_imported_dynamo_ray_connects_by_name(
     cluster: dynamo_ray.Cluster,
 ) -> None:
@@ -64,6 +63,7 @@ def test_fork_of_a_task_that_has_not_imported_dynamo_ray_connects_by_name(
         def work() -> None:
             for loaded in [one for one in sys.modules if one.startswith("dynamo_ray")]:
                 del sys.modules[loaded]  # an earlier task may have run in this worker
+            import_module("dynamo_ray.forks")._has_lost_ray_threads = bool  # as without /proc
             import_module("dynamo_ray").connect(name).put(key, b"forked")
 
         child = multiprocessing.get_context("fork").Process(target=work)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import subprocess
+import sys
 import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -80,14 +82,30 @@ def test_subtask_and_async_actor_are_warned_but_a_task_of_the_driver_is_not(clus
         assert ray.get(ask.remote(client), timeout=120) == ""
         own, of_subtask = ray.get(Parent.remote().ask.remote(client), timeout=120)
     assert "async actor" in own and "a task submitted this task" in of_subtask
+    await_output(capfd, "a task submitted this task")
+
+
+def await_output(capfd, text):
     shown, gives_up_at = "", time.monotonic() + 60
-    while "a task submitted this task" not in shown:  # although workers' logs are not shown here
+    while text not in shown:  # although workers' logs are not shown here
         assert time.monotonic() < gives_up_at
         time.sleep(0.05)
         shown += "".join(capfd.readouterr())
 
 
-def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(cluster, tmp_path):
+def test_program_that_a_task_has_started_warns_the_driver(cluster, capfd):
+    @ray.remote(num_cpus=0)
+    def work():
+        program = "import dynamo_ray.client.first_seen as f; f.prepare_call([], 'name', None)"
+        subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, timeout=60)
+
+    ray.get(work.remote(), timeout=120)
+    await_output(capfd, "was started by a Ray task")
+
+
+def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(
+    cluster, tmp_path, capfd
+):
     @ray.remote(max_calls=1, max_retries=1, num_cpus=0)
     def train(address, token):
         def work():
@@ -111,6 +129,7 @@ def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(clu
 
     second = ray.get(train.remote(cluster.addresses, cluster.token), timeout=180)
     assert (tmp_path / "first").read_text() == second == "[(0, True), (100, True)]"
+    await_output(capfd, "was started by a Ray task")
 
 
 @pytest.fixture

@@ -63,8 +63,7 @@ def use(client):
 def greenlets():
     patch("before import")
     import dynamo_ray
-    from dynamo_ray import green
-    from dynamo_ray.actors import inquiry
+    from dynamo_ray import green, subprocesses
     from dynamo_ray.cluster.connecting import run_in_thread
     from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
 
@@ -119,7 +118,7 @@ def greenlets():
     assert seen[-1] == b"parent"
 
     async def look_up():
-        return inquiry._run(["echo", "found"]).stdout
+        return subprocesses.run(["echo", "found"], 30).stdout
 
     assert run_in_thread(look_up()) == b"found\n"
     # A coordinator in this process needs another event loop than the members' usual one.

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import dynamo_ray
-from dynamo_ray import profiles
+from dynamo_ray import forks, profiles
 from dynamo_ray.actors import inquiry, ray_selection
 from dynamo_ray.actors.ray_selection import attach_to_ray_of, ensure, is_connected, parents_ray
 from dynamo_ray.profiles import Profile, save_profile
@@ -104,12 +105,20 @@ def test_a_forked_process_connects_by_name(
     assert (is_connected(), parents_ray()) == (True, "")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows such a fork")
-def test_fork_is_noticed_without_the_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("sign", ["threads", "log"])
+def test_fork_is_noticed_without_the_hooks(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sign: str
+) -> None:
     """As if dynamo_ray were first imported after the fork, or the server ran no fork hooks."""
-    worker = SimpleNamespace(global_worker=SimpleNamespace(connected=True))
-    monkeypatch.setitem(sys.modules, "ray._private.worker", worker)  # type: ignore[arg-type]
-    monkeypatch.setattr(ray_selection._Forked, "examined_in", 0)
+    if sign == "log":
+        monkeypatch.setattr(forks, "_has_lost_ray_threads", lambda: False)
+        (tmp_path / f"python-core-worker-ab_{os.getpid()}.log").touch()
+    elif sys.platform != "linux":
+        pytest.skip("only Linux shows a process's threads")
+    worker = Mock(connected=True, worker_id=b"\xab")
+    worker.node.get_logs_dir_path.return_value = tmp_path
+    module = SimpleNamespace(global_worker=worker)
+    monkeypatch.setitem(sys.modules, "ray._private.worker", module)  # type: ignore[arg-type]
     assert is_connected()
 
     def work() -> Any:

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray import forks
-from dynamo_ray.actors import inquiry
+from dynamo_ray import forks, subprocesses
 from tests.server.loopback import Threaded
 
 PROGRAMS = Path(__file__).with_name("server_programs.py")
@@ -56,4 +55,4 @@ def test_child_does_not_use_the_state_of_an_ancestor_with_its_process_id():
 
 def test_lookup_runs_python_although_the_executable_is_a_server(monkeypatch):
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
-    assert inquiry._run([inquiry._python(), "-c", "import msgpack"]).returncode == 0
+    assert subprocesses.call("msgpack", "packb", ["text"], 60).returncode == 0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 import warnings
 from types import SimpleNamespace
@@ -11,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dynamo_ray import runtime, subprocesses
 from dynamo_ray.client import first_seen, ray_task
 from dynamo_ray.core.first_seen.claimants import takes_over
 
@@ -21,6 +20,7 @@ def claimant_in(monkeypatch):
         core = SimpleNamespace(
             get_current_task_attempt_number=lambda: attempt,
             push_error=lambda job, kind, text, at: claimant.pushed.append(text),
+            get_current_root_detached_actor_id=lambda: Mock(is_nil=lambda: True),
             get_task_depth=lambda: depth,
             current_actor_is_asyncio=lambda: is_async,
         )
@@ -39,7 +39,6 @@ def claimant_in(monkeypatch):
         return first_seen.prepare_call([], "default", None).claimant
 
     claimant.pushed = []
-    monkeypatch.setattr(ray_task, "_is_forked", lambda: False)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         yield claimant
@@ -73,19 +72,13 @@ def test_call_that_cannot_know_says_so_unless_it_has_an_id(claimant_in, where, r
 def test_program_that_a_task_has_started_is_warned_but_a_submitted_job_is_not(monkeypatch):
     monkeypatch.delitem(sys.modules, "ray", raising=False)
     monkeypatch.setenv("RAY_RAYLET_PID", "1")
-    with pytest.warns(RuntimeWarning, match="started by a Ray task"):
-        assert ray_task.current_run() is None
+    monkeypatch.setattr(subprocesses, "call", told := Mock(side_effect=TimeoutError))
+    for now, times in ((0, 1), (1, 1), (ray_task.REMIND_S, 2)):
+        monkeypatch.setattr(runtime, "monotonic", lambda now=now: now)
+        with pytest.warns(RuntimeWarning, match="started by a Ray task"):
+            assert ray_task.current_run() is None
+        assert told.call_count == times
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert ray_task.current_run() is None
-
-
-@pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="needs Linux")
-def test_fork_before_the_import_is_noticed():
-    program = (
-        "import os; child = os.fork(); child and os.wait()\n"
-        "from dynamo_ray.client.ray_task import _is_forked; print(_is_forked(), flush=True)"
-    )
-    output = subprocess.check_output([sys.executable, "-c", program], timeout=60, text=True)
-    assert output.split() == ["True", "False"]
