@@ -248,10 +248,14 @@ class AsyncClient:
         budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
-        expiry_ms = found.expiry_ms if value is not None and ttl_s is None else 0
-        if keeps_expiry := expiry_ms > 0:
-            row = (*row[:-1], absolute_ttl(expiry_ms))
-        return await self._write_with_retries(row, found, keeps_expiry, budget)
+        if value is not None and ttl_s is None and found.expiry_ms:
+            return await self._write_expiring(row, found, budget)
+        return await self._write_with_retries(row, found, False, budget)
+
+    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
+        """Make a put whose value expires together with that of `found`."""
+        row = (*row[:-1], absolute_ttl(found.expiry_ms))
+        return await self._write_with_retries(row, found, True, budget)
 
     async def _write_with_retries(
         self,

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import wraps
 
 import pytest
 
-from dynamo_ray import CONCURRENT, OperationTimeoutError, UnavailableError, ValueTooLargeError
+from dynamo_ray import (
+    CONCURRENT,
+    OperationTimeoutError,
+    UnavailableError,
+    ValueTooLargeError,
+    runtime,
+)
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.crdt.encoding import decode
+from dynamo_ray.client.crdt.encoding import decode, encode
+from dynamo_ray.client.results import state_of
 from dynamo_ray.core.crdt import policy
+from dynamo_ray.core.crdt.folding import fold
 from dynamo_ray.core.crdt.header import fold_notice
 from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.settings import settings_from
@@ -155,6 +164,98 @@ async def test_one_of_twenty_assigning_clients_folds_a_large_dict(cluster, clien
     await client.shared_dict("dict", ttl_s=1000).update(folded=True)
     value = decode((await client.get("dict")).value)
     assert {len(part.seen) for part in value.parts.values()} == {1}
+
+
+async def expiries_s(client, key):
+    """Return the seconds until each large sibling expires."""
+    large = policy.large_versions(state_of(await client.get(key, r=3)))
+    return [(one.expiry_ms - runtime.wall_ms()) / 1000 for one in large]
+
+
+@on_cluster()
+async def test_twenty_clients_share_the_folds_that_renew_a_lifetime(cluster, client, monkeypatch):
+    await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
+    await asyncio.sleep(2)
+    folds = slow_folds(monkeypatch, 0.1)
+
+    async def change(one, number):
+        items, began = one.shared_set("set", ttl_s=8), runtime.monotonic()
+        await (items.add(number) if number % 2 else items.remove(-1 - number))
+        assert max(await expiries_s(one, "set")) >= 8 - (runtime.monotonic() - began) - 0.002
+
+    await twenty_writers(cluster, change, 3)
+    assert set(folds) == {1} and len(folds) <= 15
+    await asyncio.sleep(7)
+    assert await client.shared_set("set").read() == {LARGE, *range(1, 60, 2), *range(-60, 0, 2)}
+    await asyncio.sleep(2)
+    assert not (await client.get("set")).found
+
+
+@on_cluster()
+async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypatch):
+    await client.shared_set("set", ttl_s=8).update([LARGE, *range(40)])
+    expiry_ms = (await client.get("set")).expiry_ms
+    folds = slow_folds(monkeypatch, 0.1)
+    await twenty_writers(cluster, lambda one, n: one.shared_set("set").remove(n), 2)
+    assert set(folds) == {1}
+    assert await client.shared_set("set").read() == {LARGE}
+    assert {one.expiry_ms for one in state_of(await client.get("set")).versions} == {expiry_ms}
+
+
+@on_cluster()
+async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(cluster, client):
+    for ttl_s in (1, 4):
+        items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)
+        await items.add(LARGE)
+        await client.put(key, fold_notice(Kind.SET), CONCURRENT, ttl_s=ttl_s)
+        began = runtime.monotonic()
+        await items.add(1)
+        assert runtime.monotonic() - began < 0.6 * ttl_s
+        await asyncio.sleep(0.9 * ttl_s)
+        assert await items.read() == {LARGE, 1}
+
+
+@on_cluster()
+async def test_change_does_not_rely_on_a_fold_without_a_receipt(cluster, client, monkeypatch):
+    items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
+    await items.add(LARGE)
+    await other.put("set", fold_notice(Kind.SET), CONCURRENT, ttl_s=8)
+    adding = asyncio.ensure_future(items.add(1))
+    await asyncio.sleep(0.5)
+    found = await other.get("set")
+    await other.put("set", encode(fold(Kind.SET, state_of(found), decode)), found.context, ttl_s=5)
+    await adding
+    assert await expiries_s(client, "set") == [pytest.approx(8, abs=0.1)]
+
+
+@on_cluster()
+async def test_change_that_is_written_but_not_renewed_has_an_unknown_outcome(cluster, client):
+    items = client.shared_set("set", ttl_s=8)
+    await items.add(LARGE)
+    await client.put("set", fold_notice(Kind.SET), CONCURRENT, ttl_s=8)
+    adding = asyncio.ensure_future(items.add(1))
+    await asyncio.sleep(0.5)
+    await cluster.kill_node("n1")
+    await cluster.kill_node("n2")
+    with pytest.raises(OperationTimeoutError) as failure:
+        await adding
+    assert failure.value.maybe_applied
+
+
+@on_cluster(value_bytes=20_000)
+async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluster, client):
+    await client.shared_set("set", ttl_s=8).add(LARGE)
+    await asyncio.sleep(2)
+    added = {LARGE}
+
+    async def change(one, number):
+        with suppress(ValueTooLargeError):
+            await one.shared_set("set", ttl_s=8).add(item := f"{number:01000}")
+            added.add(item)
+
+    await twenty_writers(cluster, change, 1)
+    await asyncio.sleep(7)
+    assert await client.shared_set("set").read() == added
 
 
 @on_cluster()

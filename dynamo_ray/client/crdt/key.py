@@ -5,6 +5,7 @@
     assignment   put a reservation ─► get ─► put both changes, or the folded value
 
 A change that folds a large value also puts a fold notice and gets again (core/crdt/policy.py).
+A change of a value with a lifetime always folds it, or waits until another client has.
 
 Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
 the put's own dot. It is therefore harmless if such a put is minted twice.
@@ -23,6 +24,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client.crdt.contents import TOO_MANY
 from dynamo_ray.client.crdt.encoding import decode, encode
 from dynamo_ray.client.results import CONCURRENT, Found, state_of
+from dynamo_ray.client.rows import put_row
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.crdt import policy
@@ -33,6 +35,7 @@ from dynamo_ray.core.crdt.names import BLOCK, block_of, reserved_dot
 from dynamo_ray.core.crdt.value import Entry, Kind, Value, addition, having_seen, merge, removal
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.version import State, Version
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.errors import (
     BadRequestError,
@@ -52,6 +55,7 @@ TRIES = 12
 PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
 MAX_POLL_S = 2.0
+NOT_RENEWED = "the change was written, but the rest of the shared value may expire before it"
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
 
 
@@ -103,7 +107,12 @@ class _Change:
         self._volunteers = False  # to fold, although no fold is due
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' folds
         self._lock: UpdateLock | None = None
-        self._must_fold = self._ttl_s is not None  # no sibling may expire before the others
+        self._must_fold = False  # because the key has no room for another sibling
+        self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
+
+    @property
+    def _reads(self) -> bool:
+        return self._must_fold or self._ttl_s is not None or self._edit.removes is not None
 
     async def run(self) -> Collection[Entry]:
         try:
@@ -131,12 +140,11 @@ class _Change:
         raise OverloadedError(1, "too many clients are changing this shared value at once")
 
     async def _attempt(self) -> Collection[Entry]:
-        reads = self._must_fold or self._edit.removes is not None
-        if reads:
+        if self._reads:
             await self._take_lock()
         if self._edit.adds and self._reserved is None:
             await self._reserve()
-        if reads:
+        if self._reads:
             return await self._read_and_write()
         await self._add()
         return ()
@@ -186,10 +194,13 @@ class _Change:
 
     async def _claim_fold(self, found: Found) -> tuple[Found, bool]:
         """Return the latest read, and False if this change should leave the fold to another."""
-        state = state_of(found)
-        if not policy.needs_notice(state) or not all(map(is_shared, found.values)):
+        if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
-        if policy.folder_of(state) is not None:
+        return await self._announce_fold(found)
+
+    async def _announce_fold(self, found: Found) -> tuple[Found, bool]:
+        """Put a notice unless there is one. Return the latest read, and whether it came first."""
+        if policy.folder_of(state_of(found)) is not None:
             return found, False
         try:
             context = await self._put(fold_notice(self._kind), self._context)
@@ -207,27 +218,32 @@ class _Change:
         return found, policy.folder_of(state_of(found)) == notice
 
     async def _read_and_write(self) -> Collection[Entry]:
-        found = await self._get()
-        should_fold = self._must_fold or policy.should_fold(state_of(found))
-        if should_fold and not self._must_fold:
+        found, self._expiring = await self._get(), None
+        if self._can_renew_together(found):
+            return await self._renew_together(found)
+        must_fold = self._must_fold or self._ttl_s is not None  # no sibling may outlive the others
+        should_fold = must_fold or policy.should_fold(state_of(found))
+        if should_fold and not must_fold:
             found, should_fold = await self._claim_fold(found)
-        return await self._write(found, should_fold, self._must_fold)
+        return await self._write(found, should_fold, must_fold)
 
-    async def _write(self, found: Found, should_fold: bool, must_fold: bool) -> Collection[Entry]:
-        state = state_of(found)
+    def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
+        """Return the fold of a read, the change to make to it, and the entries that it removes."""
         siblings = {payload: decode(payload) for payload in found.values}
-        folded = _checked(fold(self._kind, state, siblings.__getitem__), self._kind)
+        folded = _checked(fold(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
         removed = [entry for name, entry in names.items() if folded.holds(name)]
-        change = merge([removal(self._kind, names), self._own_part()])
-        if not change.parts and not (siblings and should_fold):
+        return folded, merge([removal(self._kind, names), self._own_part()]), removed
+
+    async def _write(self, found: Found, should_fold: bool, must_fold: bool) -> Collection[Entry]:
+        folded, change, removed = self._plan(found)
+        if not change.parts and not (found.found and should_fold):
             # A fold is written even if nothing matches: an earlier attempt of this removal may have
             # replaced the value at fewer than W nodes.
             return ()
         if should_fold:
-            whole = replace(merge([folded, change]), clock_writers=folded.clock_writers)
             try:
-                await self._replace(found, whole)
+                await self._replace(found, _changed(folded, change))
                 return removed
             except TooLargeError:
                 if must_fold:
@@ -236,10 +252,96 @@ class _Change:
             await self._put(encode(change), self._context)
         return removed
 
+    def _can_renew_together(self, found: Found) -> bool:
+        if self._must_fold or (self._ttl_s is None and (self._edit.adds or not found.expiry_ms)):
+            return False
+        limit = self._client.session.settings.limits.value_bytes
+        return all(
+            payload.startswith(header(self._kind)) for payload in found.values
+        ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
+
+    async def _renew_together(self, first: Found) -> Collection[Entry]:
+        """Change a large value with a lifetime, which only one client at a time should rewrite."""
+        self._expiring = first if self._ttl_s is None else None
+        found, may_fold = await self._announce_fold(first)
+        if may_fold:
+            folded, change, removed = self._plan(found)
+            await self._renew(first, found, folded, change, self._has_waiters(found))
+            return removed
+        change, removed = self._own_part(), []
+        if self._edit.removes is not None:
+            _, change, removed = self._plan(found)
+        context = await self._put(encode(change), self._context)
+        try:
+            dot = reserved_dot(_clock_of(context), _clock_of(self._context))
+            if (last := await self._await_renewal(first, dot)) is not None:
+                folded = fold(self._kind, state_of(last), decode)
+                await self._renew(first, last, folded, change, has_waiters=True)
+        except DynamoError as error:  # rule known-outcomes
+            raise OperationTimeoutError(0, 0, True, NOT_RENEWED) from error
+        return removed
+
+    async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
+        """Wait until another client has folded the put `change`, or return the read to fold."""
+        state, rng = state_of(first), runtime.rng()
+        most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
+        ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
+        pause_s, found = policy.poll_s(state), first
+        while (left_s := ends_at - runtime.monotonic()) > 0:
+            await self._sleep(min(left_s, pause_s * rng.uniform(0.5, 1.5)))
+            pause_s = min(1.5 * pause_s, MAX_POLL_S)
+            found = await self._get()
+            if not policy.large_versions(state := state_of(found)):
+                return first  # the value may have expired while this change was waiting
+            if change is not None and self._is_renewed(state, change):
+                return None
+            context = self._context
+            with suppress(TooManySiblingsError):
+                found, may_fold = await self._announce_fold(found)
+                if may_fold:
+                    break
+                if self._context != context:
+                    await self._withdraw_notices()
+        return found
+
+    def _is_renewed(self, state: State, change: Dot) -> bool:
+        if any(version.dot == change for version in state.versions):
+            return False
+        return any(decode(one.payload).has_seen(change) for one in self._confirmed_folds(state))
+
+    def _confirmed_folds(self, state: State) -> list[Version]:
+        small = {one.payload for one in state.versions if len(one.payload) <= policy.SMALL_BYTES}
+        return [one for one in policy.large_versions(state) if self._seen([one.dot]) in small]
+
+    def _has_waiters(self, found: Found) -> bool:
+        state = state_of(found)
+        others = [one for one in state.versions if one.dot not in (self._reserved, *self._notices)]
+        return len(others) > 1 + len(self._confirmed_folds(state))
+
+    async def _renew(
+        self, first: Found, found: Found, folded: Value, change: Value, has_waiters: bool
+    ) -> None:
+        """Replace the siblings of `found` by their fold with `change`, and put its receipt."""
+        try:
+            dot = await self._replace(found, _changed(folded, change))
+        except TooLargeError:  # with the changes that others have made since the first read
+            with suppress(DynamoError):
+                await self._withdraw_notices()
+            await self._replace(first, _changed(fold(self._kind, state_of(first), decode), change))
+            return
+        if has_waiters and dot is not None:
+            with suppress(DynamoError):  # one of them will fold instead
+                await self._put(self._seen([dot]), CONCURRENT)
+
+    async def _withdraw_notices(self) -> None:
+        await self._put(self._seen(self._notices), self._context)
+
+    def _seen(self, dots: list[Dot]) -> bytes:
+        return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
+
     async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
         """Prepare the next attempt after a put was refused for the number or size of siblings."""
-        reads = self._must_fold or self._edit.removes is not None
-        if not reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
+        if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
             self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
             await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
             return
@@ -287,16 +389,26 @@ class _Change:
             return await self._client.get(self._key, timeout_s=left_s)
 
     async def _put(self, payload: bytes, context: bytes) -> bytes:
+        if self._expiring is not None:
+            with _explaining_size():
+                row = put_row(self._key, payload, context, None)
+                written = await self._client._write_expiring(row, self._expiring, self._budget)
+            return written.context
         with _explaining_size(), self._budget.step() as left_s:
             written = await self._client.put(
                 self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
             )
         return written.context
 
-    async def _replace(self, found: Found, whole: Value) -> None:
-        payload = encode(whole)
+    async def _replace(self, found: Found, whole: Value) -> Dot | None:
+        client, payload = self._client, encode(whole)
         with _explaining_size():
-            await self._client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+            written = await client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+        return reserved_dot(_clock_of(written.context), _clock_of(found.context))
+
+
+def _changed(folded: Value, change: Value) -> Value:
+    return replace(merge([folded, change]), clock_writers=folded.clock_writers)
 
 
 def _clock_of(context: bytes) -> Clock:

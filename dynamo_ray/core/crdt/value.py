@@ -62,6 +62,10 @@ class Value:
         part = self.parts.get(name[0])
         return part is not None and name[1] in part.entries
 
+    def has_seen(self, dot: Dot) -> bool:
+        spans = self.parts[dot.writer].seen if dot.writer in self.parts else ()
+        return any(start <= block_of(dot)[0] < end for start, end in spans)
+
     def find(self, matches: Callable[[Entry], bool]) -> dict[Name, Entry]:
         return {
             (writer, number): entry
