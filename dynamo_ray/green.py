@@ -14,7 +14,7 @@ import threading
 import time
 from _queue import Empty, SimpleQueue  # unlike `queue`, never patched
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from types import ModuleType
 from typing import Any
@@ -48,22 +48,36 @@ class _Eventlet:
         self._hubs.trampoline(fd, read=True, timeout=timeout_s, timeout_exc=TimeoutError)
 
 
+def _patched_by_gevent() -> Container[str]:
+    # The default also covers a library that another thread is still importing.
+    return getattr(sys.modules.get("gevent.monkey"), "saved", ())
+
+
+def _patched_by_eventlet() -> Container[str]:
+    return getattr(sys.modules.get("eventlet.patcher"), "already_patched", ())
+
+
 def _library() -> type[_Gevent | _Eventlet] | None:
-    # The defaults of `getattr` cover a library that another thread is still importing.
-    if "gevent.monkey" in sys.modules:
-        patched = getattr(sys.modules["gevent.monkey"], "saved", ())
-        if "socket" in patched or "threading" in patched:
-            return _Gevent
-    if "eventlet.patcher" in sys.modules:
-        patched = getattr(sys.modules["eventlet.patcher"], "already_patched", ())
-        if "socket" in patched or "thread" in patched:
-            return _Eventlet
+    if "socket" in (patched := _patched_by_gevent()) or "threading" in patched:
+        return _Gevent
+    if "socket" in (patched := _patched_by_eventlet()) or "thread" in patched:
+        return _Eventlet
     return None
 
 
 def is_patched() -> bool:
     """Return whether gevent or eventlet has patched threads or sockets."""
     return _library() is not None
+
+
+def has_green_threads() -> bool:
+    """Return whether gevent or eventlet has turned new threads into greenlets."""
+    return "threading" in _patched_by_gevent() or has_green_locks()
+
+
+def has_green_locks() -> bool:
+    """Return whether eventlet has patched locks, for which two real threads then cannot compete."""
+    return "thread" in _patched_by_eventlet()
 
 
 def original(module: ModuleType, name: str) -> Any:

@@ -1,15 +1,20 @@
-"""A thread that runs an event loop's blocking calls, one at a time."""
+"""Threads that run an event loop's blocking calls."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, TypeVar
 
+from dynamo_ray import green
+
+T = TypeVar("T")
 Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
@@ -67,3 +72,15 @@ def run_job(job: Job | None) -> bool:
 def _settle(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: Any) -> None:
     if not future.cancelled():
         settle(outcome)
+
+
+async def in_daemon_thread(work: Callable[[], T]) -> T:
+    """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
+    if sys.is_finalizing():  # Python 3.11 would start a thread that can never run
+        return work()
+    result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    try:
+        green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()
+    except RuntimeError:  # no new threads can start during program exit
+        return work()
+    return await result

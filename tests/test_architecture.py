@@ -48,7 +48,7 @@ LAYERS["core.crdt"] = {"core", "core.versions"}
 LAYERS["core.metrics"] = {"core"}
 SYSTEM = {"worker_thread", "forks", "green", "machine", "subprocesses"}
 LAYERS |= {name: set() for name in SYSTEM}
-LAYERS["runtime"], LAYERS["subprocesses"] = SYSTEM, {"green"}
+LAYERS |= {"runtime": SYSTEM, "subprocesses": {"green"}, "worker_thread": {"green"}}
 BASE = {*LAYERS, "errors"} - {"runtime", *SYSTEM}
 LAYERS |= {
     "errors": BASE - {"errors"},
@@ -71,7 +71,7 @@ LAYERS |= {
     "admin": {"client", "wire", "storage", "runtime"} | BASE,
     "watch": {"admin", "client", "wire", "profiles", "restarts"} | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
-    | {"resolvers", "lazily", "green"}
+    | {"resolvers", "lazily", "green", "worker_thread"}
     | BASE,
     "dynamo_ray": {"admin", "client", "cluster", "codecs", "resolvers", "lazily", "moved"} | BASE,
     "cli": {"dynamo_ray", "admin", "client", "cluster", "profiles", "restarts", "codecs"}

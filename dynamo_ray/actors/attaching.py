@@ -26,7 +26,7 @@ from ray._raylet import (  # type: ignore[attr-defined]
 
 from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
 from dynamo_ray.actors.members import NAMESPACE
-from dynamo_ray.actors.ray_selection import check_fork, wanted_address
+from dynamo_ray.actors.ray_selection import check_process, wanted_address
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.profiles import LOCAL_ADDRESS
 from dynamo_ray.server.ray_settings import DAY_S
@@ -60,7 +60,7 @@ def attach_ray(address: str | None = None) -> bool:
     Returns False if it was connected already. Raises AuthenticationError if Ray rejects the token,
     and ClusterNotFoundError if no compatible Ray cluster answers. Never starts a Ray cluster.
     """
-    check_fork()
+    check_process()
     if ray.is_initialized():
         keep_token_private()
         return False

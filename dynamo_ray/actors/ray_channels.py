@@ -18,6 +18,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
+from dynamo_ray.worker_thread import in_daemon_thread
 
 CALL_S = 10.0
 READ_S = 2.0
@@ -58,7 +59,7 @@ class RayChannel(Channel):
 
     async def _find_actor(self) -> None:
         with contextlib.suppress(ClusterNotFoundError, ray.exceptions.RayError, TimeoutError):
-            handle = await asyncio.to_thread(self._find)  # blocks while Ray's GCS is down
+            handle = await in_daemon_thread(self._find)  # blocks while Ray's GCS is down
             await self._read_clock(handle)
             self._handle = handle
 

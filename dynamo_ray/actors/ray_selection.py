@@ -9,8 +9,8 @@ import os
 import sys
 from contextlib import suppress
 
-from dynamo_ray import forks
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray import forks, green
+from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles import LOCAL_ADDRESS, is_kept, load_profile, missing, mount_missing
 
 
@@ -38,8 +38,14 @@ def parents_ray() -> str:
     return reachable(_Forked.address)
 
 
-def check_fork() -> None:
-    """Raise ClusterNotFoundError if this process was forked from one connected to Ray."""
+def check_process() -> None:
+    """Raise if Ray would hang in this process, because of a fork or of patched threads."""
+    if green.has_green_threads() and not is_connected():  # `ray.init` would never return
+        raise BadRequestError(
+            "Ray cannot be joined once gevent or eventlet has patched threads; use"
+            " `dynamo_ray.connect` without transport='ray' here, and manage the cluster with the"
+            " `dynamo-ray` command"
+        )
     if _inherited_address():
         raise ClusterNotFoundError(
             "this process cannot use Ray, because it was forked from a process that is connected"
@@ -93,7 +99,7 @@ def ensure(ray_address: str | None) -> bool:
     As in Ray, the address "local" starts a local one, too. An existing connection is kept. Returns
     True if a local Ray cluster was started.
     """
-    check_fork()
+    check_process()
     if needs_new_ray(ray_address):
         from dynamo_ray.actors.local_ray import start_here
 
@@ -107,7 +113,7 @@ def ensure(ray_address: str | None) -> bool:
 
 def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
     """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray."""
-    check_fork()
+    check_process()
     if not is_chosen(ray_address):
         profile = load_profile(cluster)
         if profile is None and (is_kept(cluster) or mount_missing(cluster)):

@@ -6,14 +6,12 @@ Items with the same key are written in order.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from dynamo_ray import green, runtime
-from dynamo_ray.worker_thread import run_job
+from dynamo_ray import runtime
+from dynamo_ray.worker_thread import in_daemon_thread
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
@@ -130,18 +128,6 @@ def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
         if len(part) >= PART_ITEMS or size >= PART_BYTES:
             break
     return part
-
-
-async def in_daemon_thread(work: Callable[[], T]) -> T:
-    """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
-    if sys.is_finalizing():  # Python 3.11 would start a thread that can never run
-        return work()
-    result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    try:
-        green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()
-    except RuntimeError:  # no new threads can start during program exit
-        return work()
-    return await result
 
 
 class _StuckError(Exception):

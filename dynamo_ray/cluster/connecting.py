@@ -26,7 +26,6 @@ from dynamo_ray.actors.ray_selection import is_connected, parents_ray
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.bounds import KEY_BYTES, read_into
-from dynamo_ray.client.bulk_write import in_daemon_thread
 from dynamo_ray.client.channels import Channel, OpenChannel
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
@@ -56,6 +55,7 @@ from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, TokenError
 from dynamo_ray.wire.keys import Credentials, client_credentials
 from dynamo_ray.wire.options import Options
+from dynamo_ray.worker_thread import in_daemon_thread
 
 if TYPE_CHECKING:
     from dynamo_ray.server.embedded import EmbeddedChannel
@@ -254,6 +254,10 @@ async def _connect_first(
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
             " omit transport, or start the process with multiprocessing's 'spawn' method"
+        )
+    if way.transport == "ray" and green.has_green_locks():  # Ray's threads would share them
+        raise BadRequestError(
+            "transport='ray' does not work once eventlet has patched threads; omit transport"
         )
     locations: Iterator[Location]
     if way.address is None:

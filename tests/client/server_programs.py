@@ -53,6 +53,14 @@ def in_child(work, fork=None):
     return os.read(ours, 1000)
 
 
+def refusal_of(work, *args, **options):
+    try:
+        work(*args, **options)
+    except sys.modules["dynamo_ray"].BadRequestError as error:
+        return str(error)
+    return ""
+
+
 def use(client):
     client.put(KEY, b"1")
     client.update(KEY, lambda old: old + b"2")
@@ -116,6 +124,12 @@ def greenlets():
     client.exact.put(KEY + "fork", b"parent")
     waiting.join() if LIBRARY == "gevent" else waiting.wait()
     assert seen[-1] == b"parent"
+
+    # Ray's own threads would be greenlets, of which one never yields.
+    for needs_ray in (dynamo_ray.start, dynamo_ray.attach):
+        assert "gevent or eventlet" in refusal_of(needs_ray, "green")
+    if LIBRARY == "eventlet":
+        assert "omit transport" in refusal_of(dynamo_ray.connect, "green", transport="ray")
 
     async def look_up():
         return subprocesses.run(["echo", "found"], 30).stdout
