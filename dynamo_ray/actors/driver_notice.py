@@ -13,7 +13,6 @@ from pathlib import Path
 
 import ray
 from ray._private import services
-from ray._raylet import GcsClient
 
 LIMIT_S = 20
 JOB = re.compile(rb"^:job_id:([0-9a-f]+)$", re.MULTILINE)
@@ -22,12 +21,12 @@ JOB = re.compile(rb"^:job_id:([0-9a-f]+)$", re.MULTILINE)
 def main(text: str) -> None:
     """Send `text` to the driver of the task from which this process descends, and exit."""
     signal.alarm(LIMIT_S)
-    psutil = vars(services)["psutil"]  # Ray brings its own copy
+    psutil, connect = vars(services)["psutil"], vars(services)["GcsClient"]  # Ray's own copies
     words = psutil.Process(int(os.environ["RAY_RAYLET_PID"])).cmdline()
     flags = dict(word.split("=", 1) for word in words if "=" in word)
     ancestors = [one.pid for one in psutil.Process().parents()]
     job = _job_of(ancestors, Path(flags["--log_dir"]))
-    gcs = GcsClient(address=flags["--gcs-address"], cluster_id=flags.get("--cluster-id"))
+    gcs = connect(address=flags["--gcs-address"], cluster_id=flags.get("--cluster-id"))
     gcs.publish_error(job.hex().encode(), "dynamo_ray", text, job, LIMIT_S)
     os._exit(0)  # disconnecting from Ray would take time
 

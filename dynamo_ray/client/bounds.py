@@ -23,7 +23,8 @@ MEMBER_BYTES = 56  # in a set or dict
 KEY_BYTES = 250  # for a key of a batch call, with its request and its result
 SURE_BYTES = 2**20  # every process has this much, so smaller calls need not look up the limit
 CHUNK_ITEMS, CHUNK_BYTES = 2**14, 2**24
-_IN_MEMORY = list, tuple, set, frozenset, dict, *map(type, ({}.keys(), {}.values(), {}.items()))
+_VIEWS = map(type, ({}.keys(), {}.values(), {}.items()))
+_IN_MEMORY: tuple[type[Any], ...] = list, tuple, set, frozenset, dict, *_VIEWS
 
 
 def memory_limit() -> int:

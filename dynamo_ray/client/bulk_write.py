@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from dynamo_ray import runtime
-from dynamo_ray.worker_thread import in_daemon_thread
+from dynamo_ray.worker_thread import in_daemon_thread as in_daemon_thread
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient

@@ -68,6 +68,11 @@ def use(client):
     assert client.get(KEY).value == b"12" and os.getpid() in client.shared_set(KEY + "s")
 
 
+def plain_calls():
+    patch("before import")
+    use(connect())
+
+
 def greenlets():
     patch("before import")
     import dynamo_ray

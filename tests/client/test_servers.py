@@ -5,27 +5,40 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trustme
 
 from dynamo_ray import forks, subprocesses
+from dynamo_ray.wire import encryption
 from tests.server.loopback import Threaded
+from tests.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
 PROGRAMS = Path(__file__).with_name("server_programs.py")
 
 
+def run_program(cluster, *arguments):
+    where = cluster.address[0], cluster.cluster.token
+    command = [sys.executable, "-P", "-W", "ignore", PROGRAMS, *arguments, *where]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout) == (0, "ok\n"), done.stderr
+    assert "Traceback" not in done.stderr, done.stderr
+
+
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    def run_program(*arguments):
-        where = cluster.address[0], cluster.cluster.token
-        command = [sys.executable, "-P", "-W", "ignore", PROGRAMS, *arguments, *where]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        assert (done.returncode, done.stdout) == (0, "ok\n"), done.stderr
-        assert "Traceback" not in done.stderr, done.stderr
-
     with Threaded(tmp_path_factory.mktemp("servers"), nodes=3) as cluster:
-        yield run_program
+        yield partial(run_program, cluster)
+
+
+def test_client_with_certificates_works_among_greenlets(tmp_path, monkeypatch):
+    monkeypatch.setenv(encryption.ENVIRONMENT, str(write(tmp_path / "tls", trustme.CA())))
+    with Threaded(tmp_path, nodes=3) as cluster:
+        assert cluster.cluster.coordinators["c1"].status()["tls"]["by"] == "certificates"
+        for library in ("gevent", "eventlet"):
+            run_program(cluster, "plain_calls", library, "before import")
 
 
 @pytest.mark.parametrize("when", ["before import", "after import", "after connect"])
