@@ -28,7 +28,7 @@ CHILD_PROCESS = "this process was started by a Ray task and may outlive it; pass
 SUBTASK = "a task submitted this task, and would submit a new one if it ran again; pass call_id"
 ASYNC_ACTOR = "Ray does not count the attempts of an async actor's methods; pass call_id"
 REMIND_S = 600  # a driver may have connected, or begun other work, since the last warning
-TELL_S = 30.0
+TELL_S = 60.0  # importing Ray is slow on a busy machine
 
 
 class Run(NamedTuple):

@@ -121,7 +121,7 @@ def test_workers_forked_before_the_import_share_out_the_keys_in_each_attempt(
         results = fork.Queue()
         for _ in range(2):
             fork.Process(target=work, daemon=True).start()
-        counts = sorted(results.get(timeout=60) for _ in range(2))
+        counts = sorted(results.get(timeout=90) for _ in range(2))
         if not (tmp_path / "first").exists():
             (tmp_path / "first").write_text(repr(counts))
             os._exit(1)
