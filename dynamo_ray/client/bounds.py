@@ -23,6 +23,8 @@ MEMBER_BYTES = 56  # in a set or dict
 KEY_BYTES = 250  # for a key of a batch call, with its request and its result
 SURE_BYTES = 2**20  # every process has this much, so smaller calls need not look up the limit
 CHUNK_ITEMS, CHUNK_BYTES = 2**14, 2**24
+SAMPLED = 64  # one in this many hashes is below _LOW_HASH
+_LOW_HASH = -sys.maxsize + 2 * sys.maxsize // SAMPLED
 _VIEWS = map(type, ({}.keys(), {}.values(), {}.items()))
 _IN_MEMORY: tuple[type[Any], ...] = list, tuple, set, frozenset, dict, *_VIEWS
 
@@ -48,31 +50,69 @@ def bounded(given: Iterable[T]) -> Iterator[T]:
 
 
 def read_distinct(
-    given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], Iterable[Any]] = iter
+    given: Iterable[Any], item_bytes: int, checked: Callable[[list[Any]], list[Any]] = list
 ) -> dict[Any, None]:
     """Return the distinct items, as a dict's keys. Each chunk passes through `checked` first."""
     if isinstance(given, _IN_MEMORY):
         return dict.fromkeys(checked(list(given)))
     if isinstance(given, range):
         check_length(given, item_bytes)
-    held: dict[Any, None] = {}
-    read_into(held, given, item_bytes, lambda chunk: held.update(dict.fromkeys(checked(chunk))))
-    return held
+    held = _Distinct()
+    read_into(held, given, item_bytes, lambda chunk: held.add(checked(chunk)))
+    return held.merged()
 
 
-def read_dict(given: Any, item_bytes: int) -> dict[Any, Any]:
-    """Return a dict of the items of a mapping, or of an iterable of pairs."""
+class _Distinct:
+    """Distinct items. While most are new, their number is estimated from a sample of their hashes.
+
+    Filling a dict of millions takes several times as long as reading them, and may be in vain.
+    """
+
+    def __init__(self) -> None:
+        self._merged: dict[Any, None] = {}
+        self._unmerged: list[Any] = []
+        self._sample: set[int] = set()
+
+    def __len__(self) -> int:
+        most = len(self._merged) + len(self._unmerged)
+        return max(len(self._merged), min(most, SAMPLED * len(self._sample)))
+
+    def add(self, chunk: list[Any]) -> None:
+        self._sample.update(filter(_LOW_HASH.__gt__, map(hash, chunk)))
+        self._unmerged += chunk
+        most = len(self._merged) + len(self._unmerged)
+        if most <= CHUNK_ITEMS or most > 2 * SAMPLED * len(self._sample):
+            self.merged()
+
+    def merged(self) -> dict[Any, None]:
+        self._merged.update(dict.fromkeys(self._unmerged))
+        self._unmerged.clear()
+        return self._merged
+
+    def clear(self) -> None:
+        self._merged, self._unmerged = {}, []
+
+
+def read_dict(
+    given: Any, item_bytes: int, check: Callable[[Sized], object] = len
+) -> dict[Any, Any]:
+    """Return a dict of a mapping's items, or of pairs. `check` may refuse it as it grows."""
     held: dict[Any, Any] = {}
+
+    def add(chunk: Any) -> None:
+        held.update(chunk)
+        check(held)
+
     if isinstance(given, _IN_MEMORY):
-        held.update(given)
+        add(given)
     elif hasattr(given, "keys") or hasattr(given, "items"):
         check_length(given, item_bytes)
         keyed = not hasattr(given, "items")
         pairs = ((key, given[key]) for key in given.keys()) if keyed else given.items()  # noqa: SIM118
         # Many keys may share one value, so values do not count.
-        read_into(held, pairs, item_bytes, held.update, lambda chunk: text_bytes(dict(chunk)))
+        read_into(held, pairs, item_bytes, add, lambda chunk: text_bytes(dict(chunk)))
     else:
-        read_into(held, given, item_bytes, held.update, _text_bytes_of_pairs)
+        read_into(held, given, item_bytes, add, _text_bytes_of_pairs)
     return held
 
 
@@ -85,7 +125,7 @@ def _text_bytes_of_pairs(pairs: list[Any]) -> int:
 
 
 def read_into(
-    held: list[Any] | dict[Any, Any],
+    held: list[Any] | dict[Any, Any] | _Distinct,
     given: Iterable[Any],
     item_bytes: int,
     add: Callable[[list[Any]], object],

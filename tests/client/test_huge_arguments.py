@@ -13,6 +13,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray import BadRequestError, DynamoError, ValueTooLargeError
 from dynamo_ray.client import bounds
+from dynamo_ray.client.crdt import contents
 from tests.client.contract import fresh
 from tests.server.loopback import Threaded
 
@@ -166,6 +167,22 @@ def test_long_iterator_is_accepted_if_it_fits(client):
     items.update(repeat(1, many))
     items.difference_update(repeat(bytes(2**20), 1000))
     assert items.issuperset(repeat(1, many))
+
+
+def test_only_distinct_keys_count_in_full(monkeypatch):
+    monkeypatch.setattr(bounds, "memory_limit", lambda: 20 * 10**6)
+    keys = list(map(str, range(100_000)))
+    assert list(bounds.read_distinct(iter(keys[:50_000] * 4), bounds.KEY_BYTES)) == keys[:50_000]
+    with pytest.raises(BadRequestError, match="do not fit in"):
+        bounds.read_distinct(iter(keys), bounds.KEY_BYTES)
+
+
+def test_shared_values_stop_reading_at_their_own_limit(client, monkeypatch):
+    monkeypatch.setattr(contents, "BLOCK", 100)
+    with pytest.raises(BadRequestError, match="can add at most"):
+        client.shared_set("s").update(endless())
+    with pytest.raises(BadRequestError, match="can add at most"):
+        client.shared_dict("d").update(endless(lambda n: (str(n), n)))
 
 
 def test_comparison_reads_no_further_than_it_must(client):

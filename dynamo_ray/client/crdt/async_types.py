@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.client.bounds import MEMBER_BYTES, read_dict
 from dynamo_ray.client.crdt.contents import (
     checked_fields,
     checked_items,
     checked_name,
     dict_of,
     items_to_match,
+    read_fields,
 )
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.core.crdt import entries
@@ -142,7 +142,7 @@ class AsyncSharedDict(_AsyncShared):
     ) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
         max_bytes = self._key.client.session.settings.limits.value_bytes
-        if checked := checked_fields(read_dict(other, MEMBER_BYTES) | fields, max_bytes):
+        if checked := checked_fields(read_fields(other) | fields, max_bytes):
             await self._key.apply(entries.assign(checked, runtime.wall_ms()))
 
     async def discard(self, *fields: str) -> None:

@@ -21,14 +21,14 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from dynamo_ray.client.blocking_methods import BlockingMethods, wraps_async
-from dynamo_ray.client.bounds import MEMBER_BYTES, bounded, read_dict
+from dynamo_ray.client.bounds import bounded
 from dynamo_ray.client.crdt.async_types import (
     NO_DEFAULT,
     AsyncSharedDict,
     AsyncSharedFlag,
     AsyncSharedSet,
 )
-from dynamo_ray.client.crdt.contents import checked_items, checked_name, items_to_match
+from dynamo_ray.client.crdt.contents import checked_items, checked_name, items_to_match, read_fields
 from dynamo_ray.client.rows import Key, key_bytes, ttl_ms_of
 
 if TYPE_CHECKING:
@@ -241,8 +241,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def update(self, other: Any = (), /, **fields: Any) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
-        source = other.read() if isinstance(other, SharedDict) else other
-        given = read_dict(source, MEMBER_BYTES) | fields
+        given = read_fields(other.read() if isinstance(other, SharedDict) else other) | fields
         self._call("update", {field: _detached(value) for field, value in given.items()})
 
     @wraps_async(AsyncSharedDict.discard)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sized
 from collections.abc import Set as AbstractSet
 from itertools import chain
 from operator import index
@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 
-from dynamo_ray.client.bounds import MEMBER_BYTES, read_distinct, read_into
+from dynamo_ray.client.bounds import MEMBER_BYTES, read_dict, read_distinct, read_into
 from dynamo_ray.client.crdt.encoding import DAMAGED, decode
 from dynamo_ray.core.crdt.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
 from dynamo_ray.core.crdt.header import is_shared
@@ -55,11 +55,20 @@ def checked_items(*iterables: Iterable[Any]) -> list[Item]:
     def add(chunk: list[Any]) -> None:
         is_plain = set(map(type, chunk)) <= {str, bytes, int}  # or True would pass as a repeated 1
         items.update(dict.fromkeys(map(_checked_item, dict.fromkeys(chunk) if is_plain else chunk)))
-        if len(items) > BLOCK:
-            raise BadRequestError(TOO_MANY)
+        _check_count(items)
 
     read_into(items, chain.from_iterable(iterables), MEMBER_BYTES, add)
     return list(items)
+
+
+def read_fields(given: Any) -> dict[Any, Any]:
+    """Return `dict(given)`, unless it has more fields than one call can assign."""
+    return read_dict(given, MEMBER_BYTES, _check_count)
+
+
+def _check_count(added: Sized) -> None:
+    if len(added) > BLOCK:
+        raise BadRequestError(TOO_MANY)
 
 
 def items_to_match(iterable: Iterable[Any]) -> set[Any]:
