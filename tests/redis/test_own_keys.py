@@ -9,6 +9,7 @@ import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
+from dynamo_ray.langgraph.layout import ThreadKeys
 from dynamo_ray.langgraph.records import Head, encode_head
 from dynamo_ray.langgraph.thread import random_name
 from dynamo_ray.redis import store
@@ -88,14 +89,15 @@ def test_flush_leaves_large_items_and_those_with_long_names(tmp_path, prefix):
 
 
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
-def test_lease_of_a_turn_cannot_be_deleted(tmp_path, prefix):
+def test_leases_of_turns_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
+            await client.exact.put(ThreadKeys(prefix, "chat").heartbeat(f"1-{random_name()}"), b"")
             async with DynamoRaySaver(client, prefix=prefix).turn("chat"):
                 before = await contents(client)
-                (lease,) = [key for key in before if b"/turn/" in key]
-                assert (await redis("DEL", lease)).code == "NOPERM"
+                leases = [key for key in before if b"/turn/" in key]
+                assert [(await redis("DEL", key)).code for key in leases] == ["NOPERM"] * 2
                 assert await redis.pipeline("KEYS *", "FLUSHDB") == [[], "OK"]
                 assert await contents(client) == before
 
