@@ -207,10 +207,11 @@ async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(clu
     for ttl_s in (1, 4):
         items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)
         await items.add(LARGE)
+        await asyncio.sleep(0.8 * ttl_s)
         await client.put(key, fold_notice(Kind.SET), CONCURRENT, ttl_s=ttl_s)
         began = runtime.monotonic()
         await items.add(1)
-        assert runtime.monotonic() - began < 0.6 * ttl_s
+        assert runtime.monotonic() - began < 0.2 * ttl_s
         await asyncio.sleep(0.9 * ttl_s)
         assert await items.read() == {LARGE, 1}
 
