@@ -136,7 +136,6 @@ class SharedWorkload:
         if not self.clients:
             return
         worker = Worker(self._cluster, "shared reader")
-        worker.timeout_s = 1.5  # on the slowest disks, a put that starts log segments takes 1 s
         worker.start(self._probe(worker))
         self._cluster.run(PROBE_S * len(self.keys), lambda: not worker.is_busy)
         if worker.is_busy or worker.error():
@@ -148,7 +147,8 @@ class SharedWorkload:
         return check_shared(self._cluster.history, self.calls, self._failures)
 
     async def _probe(self, worker: Worker) -> None:
-        client = worker.client.with_options(r=self._plan.n, w=self._plan.n)
+        # A call makes up to three puts, and on the slowest disks each can take a second.
+        client = worker.client.with_options(r=self._plan.n, w=self._plan.n, timeout_s=4.0)
         for key in self.keys:
             for draw in (self._reading, self._adding, self._removing, self._reading):
                 for tries in range(1, FINAL_TRIES + 1):  # a slow disk can exceed a short time-out
