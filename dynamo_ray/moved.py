@@ -27,6 +27,7 @@ MOVED = {
     "dynamo_ray.client.queueing": "dynamo_ray.client.update_queue",
     "dynamo_ray.client.sending": "dynamo_ray.client.operations",
     "dynamo_ray.client.sharing": "dynamo_ray.client.shared_sessions",
+    "dynamo_ray.cluster.embedding": "dynamo_ray.server.embedded_restarts",
     "dynamo_ray.cluster.launching": "dynamo_ray.cluster.running",
     "dynamo_ray.config": "dynamo_ray.profiles",
     "dynamo_ray.connecting": "dynamo_ray.cluster.connecting",

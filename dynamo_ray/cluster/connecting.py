@@ -302,7 +302,7 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
 
         channels, opens = ray_channels(name), partial(ray_channel, name)
     elif way.coordination == "client":
-        from dynamo_ray.cluster.embedding import EmbeddedCoordinator
+        from dynamo_ray.server.embedded_restarts import EmbeddedCoordinator
 
         assert finder is not None
         channels = {"here": EmbeddedCoordinator(await _embedded(location), finder.embedded)}

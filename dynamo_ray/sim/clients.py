@@ -17,7 +17,8 @@ from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError, OperationTimeoutError
-from dynamo_ray.server.embedded import embedded_channel
+from dynamo_ray.server.embedded import EmbeddedChannel, embedded_channel
+from dynamo_ray.server.embedded_restarts import EmbeddedCoordinator
 from dynamo_ray.sim.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import EPOCH_S, Process
@@ -75,8 +76,12 @@ class Worker:
     async def _session(self) -> Session:
         cluster = self.cluster
         if self.is_embedded:
-            channel = await embedded_channel(cluster.charter, [cluster.secret], cluster.view())
-            cluster.embedded.append(channel._server)
+
+            async def start() -> EmbeddedChannel:
+                return await embedded_channel(cluster.charter, [cluster.secret], cluster.view())
+
+            channel = EmbeddedCoordinator(await start(), start)
+            cluster.embedded_channels.append(channel)
             return Session([], None, {"here": channel})
         addresses = [(one.host, one.port) for one in cluster.view().records.values() if one.host]
         return Session(addresses, client_credentials(client_token(cluster.secret)))

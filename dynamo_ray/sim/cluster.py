@@ -18,6 +18,7 @@ from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.server.coordinator import CoordinatorServer
+from dynamo_ray.server.embedded import EmbeddedChannel
 from dynamo_ray.server.housekeeping import Housekeeping
 from dynamo_ray.sim.history import History, RunConfig, Write
 from dynamo_ray.sim.hosts import CoordinatorHost, Host, NodeHost
@@ -62,7 +63,7 @@ class SimCluster:
         self.trace: list[tuple[int, str, str, Any]] | None = None
         self.requested_at: dict[str, int] = {}
         """The time in µs at which each client sent its latest prefix query."""
-        self.embedded: list[CoordinatorServer] = []
+        self.embedded_channels: list[EmbeddedChannel] = []
         self.first_view = View()
         self.upgrade = RollingUpgrade(self, plan.release)
         self.operator = Operator(self)
@@ -135,6 +136,11 @@ class SimCluster:
             self.world.run(POLL_S)
         return True
 
+    @property
+    def embedded(self) -> list[CoordinatorServer]:
+        """The current coordinators of the clients that coordinate their own requests."""
+        return [channel._server for channel in self.embedded_channels]
+
     def view(self) -> View:
         view = View()
         for host in self.members.values():
@@ -198,7 +204,7 @@ class SimCluster:
     def is_connected(self) -> bool:
         serving = [host for host in self.members.values() if host.is_serving]
         nodes = [host.id for host in serving if isinstance(host, NodeHost)]
-        for server in (host.server for host in serving):
+        for server in (*(host.server for host in serving), *self.embedded):
             peers = [server.peers[node] for node in nodes if node in server.peers]
             if server.detector.suspected or not all(peer.connected for peer in peers):
                 return False

@@ -18,10 +18,11 @@ import dynamo_ray
 from dynamo_ray import profiles as config
 from dynamo_ray.actors import inquiry
 from dynamo_ray.client import session
-from dynamo_ray.cluster import connecting, embedding
+from dynamo_ray.cluster import connecting
 from dynamo_ray.cluster.connecting import connect, parse_address
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.profiles import Profile, save_profile
+from dynamo_ray.server import embedded_restarts
 from dynamo_ray.wire.encryption import AUTHORITY
 from dynamo_ray.wire.keys import client_token
 from tests.client.contract import fresh
@@ -429,8 +430,8 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray_elsewhere: RayElsewhere
 ) -> None:
     """The client gets the new addresses from Ray, and ignores another cluster of the same name."""
-    monkeypatch.setattr(embedding, "POLL_S", 0.05)
-    monkeypatch.setattr(embedding, "DRAIN_S", 0.05)
+    monkeypatch.setattr(embedded_restarts, "POLL_S", 0.05)
+    monkeypatch.setattr(embedded_restarts, "DRAIN_S", 0.05)
     monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0.1)
 
     async def story() -> None:

@@ -22,8 +22,6 @@ from dynamo_ray.client.channels import Channels
 from dynamo_ray.client.requesting import HEDGE_S
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.single_requests import POLL_S
-from dynamo_ray.cluster import embedding
-from dynamo_ray.cluster.embedding import EmbeddedCoordinator
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -41,7 +39,9 @@ from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError
 from dynamo_ray.native import module
+from dynamo_ray.server import embedded_restarts
 from dynamo_ray.server.embedded import EmbeddedChannel, embedded_channel
+from dynamo_ray.server.embedded_restarts import EmbeddedCoordinator
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from dynamo_ray.wire.handshake import Identity
@@ -447,7 +447,7 @@ def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
 def test_embedded_coordinator_reconnects_after_cluster_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(embedding, "POLL_S", 0.05)
+    monkeypatch.setattr(embedded_restarts, "POLL_S", 0.05)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:

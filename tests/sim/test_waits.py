@@ -15,7 +15,7 @@ from dynamo_ray.sim.waits import run_waiting
 CALM = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 
-@pytest.mark.parametrize("seed", [*range(4), 2002517])
+@pytest.mark.parametrize("seed", [*range(3), 2000171, 2002517])
 def test_waits_and_renewals_are_right_under_faults(seed):
     result = run_waiting(seed)
     assert result.ok, result.wrong

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dynamo_ray.core.messages.kinds import STATUS
+from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.embedded import EmbeddedChannel
 
 POLL_S = 1.0
@@ -28,6 +29,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._last = 0
         self._use(first)
         self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
+        self._draining: CoordinatorServer | None = None
         self._closed = self._looking = False
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
@@ -35,6 +37,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         """Close the embedded coordinator's connections, and stop checking that nodes answer."""
         self._closed = True
         super().close()
+        self._close_draining()
         if not self._looking:
             self._watching.cancel()
 
@@ -60,13 +63,16 @@ class EmbeddedCoordinator(EmbeddedChannel):
             if found is not None:
                 found.close()
             return
-        before = self._server
+        self._draining = self._server
         self.connection.connected = False
         self._use(found)
-        try:
-            await asyncio.sleep(DRAIN_S)
-        finally:
-            asyncio.get_running_loop().create_task(before.close())
+        await asyncio.sleep(DRAIN_S)
+        self._close_draining()
+
+    def _close_draining(self) -> None:
+        if self._draining is not None:
+            asyncio.get_running_loop().create_task(self._draining.close())
+            self._draining = None
 
     def _reaches_a_node(self) -> bool:
         reply: list[Any] = []  # the coordinator answers STATUS before `call` returns
