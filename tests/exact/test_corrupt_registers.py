@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.core.exact.content import HEAD
 from dynamo_ray.core.exact.validity import is_valid_page
-from dynamo_ray.core.messages.exact import Kind, Vote
+from dynamo_ray.core.messages.exact import Kind, Vote, Voted
+from dynamo_ray.sim.linearizable import NoResult
 from tests.exact.stage import Stage
 
 
@@ -52,3 +54,22 @@ def test_every_truncation_before_the_value_is_noticed() -> None:
     assert is_valid_page([register, None], memory)
     assert not any(is_valid_page([register[:end]], b"") for end in range(len(register)))
     assert not any(is_valid_page([], memory[:end]) for end in range(1, len(memory)))
+
+
+@pytest.mark.parametrize(
+    "kept", [0, 10, HEAD.size + 10], ids=["empty", "in the head", "in the ids"]
+)
+def test_corrupt_content_in_a_vote_is_not_proposed_again(kept) -> None:
+    def cut(source, target, message) -> bool:
+        if isinstance(message, Voted) and source is stage.nodes[1]:
+            message.contents[:] = [one and one[:kept] for one in message.contents]
+        return False
+
+    stage = Stage()
+    stage.only(1, 2)
+    stage.put(1, b"value")
+    stage.only(0, 1)
+    stage.holds = cut
+    assert isinstance(stage.get(0), NoResult)
+    stage.only()
+    assert stage.get(0) == b"value"

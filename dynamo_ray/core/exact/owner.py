@@ -20,7 +20,7 @@ from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.sweep import ExactSweeper
-from dynamo_ray.core.exact.validity import CORRUPT, is_valid_content, is_valid_page
+from dynamo_ray.core.exact.validity import CORRUPT, is_valid_content, is_valid_page, is_valid_vote
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
@@ -33,6 +33,7 @@ from dynamo_ray.core.messages.exact import (
     Operate,
     SetCutoff,
     Vote,
+    Voted,
 )
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
 from dynamo_ray.core.settings import Settings
@@ -150,6 +151,8 @@ class ExactOwner:
         return isinstance(request, Inherit | Forget | Vote | ListBallots | SetCutoff)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
+        if isinstance(reply, Voted) and not is_valid_vote(reply):
+            reply = CORRUPT
         return self._route_local(self._on_reply(node, request, reply, now_ms))
 
     def on_synced(self, position: int) -> list[Out]:

@@ -9,6 +9,7 @@ from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
 from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, make_ballot, split_register
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, PUNCTUAL
 from dynamo_ray.core.exact.metadata import SLOT, decode_meta
+from dynamo_ray.core.messages.exact import Voted
 from dynamo_ray.core.messages.messages import Code, Refused
 
 CORRUPT = Refused(
@@ -28,6 +29,12 @@ def is_valid_content(content: bytes) -> bool:
     return flags in (HAS_VALUE, HAS_VALUE | PUNCTUAL) and len(content) >= end
 
 
+def is_valid_vote(reply: Voted) -> bool:
+    """Return whether the contents in an owner's reply are intact. A proposer may store them."""
+    rows = zip(reply.accepted, reply.contents, strict=False)
+    return all(one is None or _fits(accepted, one) for accepted, one in rows)
+
+
 def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
     """Return whether registers and a partition's metadata are intact. None and b"" mean absent."""
     try:
@@ -40,7 +47,11 @@ def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
 def _is_valid_register(register: bytes) -> bool:
     promised, accepted, content = split_register(register)
     is_whole = encode_register(promised, accepted, content) == register
-    return is_whole and (is_valid_content(content) if accepted else not content)
+    return is_whole and _fits(accepted, content)
+
+
+def _fits(accepted: bytes, content: bytes) -> bool:
+    return is_valid_content(content) if accepted else not content
 
 
 def _is_valid_meta(memory: bytes) -> bool:
