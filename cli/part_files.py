@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -62,6 +64,7 @@ class PartsSource(Source):
         self._header: list[str] = []
         self._has_content = False
         self._is_dynamodb = False
+        _check_table_above(folder)
         for _, key, size, _ in walk(folder):
             self._survey(_name_of(key), size)
         if self._is_dynamodb or columns.value:
@@ -70,12 +73,7 @@ class PartsSource(Source):
             raise EmptyInputError(str(folder))
 
     def _survey(self, name: PurePosixPath, size: int) -> None:
-        for kind, pattern in LOGGED.items():
-            if pattern.search(str(name)):
-                raise UsageError(
-                    f"{self._folder} holds a {kind} table, whose files include deleted and "
-                    "replaced rows; export its current rows as plain Parquet, and load those"
-                )
+        _check_not_a_log(str(name), f"{self._folder} holds")
         self._is_dynamodb |= name.name == DYNAMODB_MANIFEST
         if "_spark_metadata" in name.parts:
             self.notes[STREAMED] = 0
@@ -134,6 +132,29 @@ class PartsSource(Source):
                 if part.header != self._header:
                     self.notes[OTHER_HEADER] += 1
         self._has_content = True
+
+
+def _check_not_a_log(name: str, subject: str) -> None:
+    for kind, pattern in LOGGED.items():
+        if pattern.search(name):
+            raise UsageError(
+                f"{subject} a table of {kind}, whose files include deleted and replaced rows; "
+                "export its current rows as plain Parquet, and load those"
+            )
+
+
+def _check_table_above(folder: Path) -> None:
+    """Refuse a partition of a table that has a log, and the folder `data` of an Iceberg table."""
+    table = inner = folder.resolve()
+    while FOLDER.fullmatch(table.name):
+        table = table.parent
+    logs = [table / "_delta_log", table / ".hoodie"] if table != inner else []
+    names = [f"{log.name}/" for log in logs if os.path.isdir(log)]
+    if table.name == "data":
+        with suppress(OSError):
+            names += [f"metadata/{name}" for name in os.listdir(table.parent / "metadata")]
+    for name in names:
+        _check_not_a_log(name, f"{folder} is a part of")
 
 
 def _name_of(key: bytes) -> PurePosixPath:

@@ -180,6 +180,22 @@ def test_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: str
         loaded(written(tmp_path, {log: b"{}", "0.parquet": parquet(key=["deleted"])}))
 
 
+@pytest.mark.parametrize(
+    ("log", "folder"),
+    [
+        ("_delta_log/0.json", "country=de"),
+        (".hoodie/x", "year=2026/country=de"),
+        ("metadata/v1.metadata.json", "data"),
+        ("metadata/v1.metadata.json", "data/country=de"),
+    ],
+)
+def test_folder_within_such_a_table_is_refused(tmp_path: Path, log: str, folder: str) -> None:
+    rows = {"metadata/notes.txt": b"", f"{folder}/0.parquet": parquet(key=["deleted"])}
+    assert "deleted" in loaded(written(tmp_path, rows) / folder).values
+    with pytest.raises(CommandError, match="export its current rows"):
+        loaded(written(tmp_path, {log: b"{}"}) / folder)
+
+
 @pytest.mark.parametrize("part", [b"", gzip.compress(b"")])
 def test_folder_of_empty_parts_is_refused(tmp_path: Path, part: bytes) -> None:
     with pytest.raises(CommandError, match="is empty"):
