@@ -38,12 +38,17 @@ def granted_at_most_once(batches: Sequence[Batch]) -> Iterable[str]:
     return (f"{key} went to {' and '.join(to)}" for key, to in holders.items() if len(to) > 1)
 
 
-def granted_in_time(batches: Sequence[Batch]) -> Iterable[str]:
+def granted_in_time(batches: Sequence[Batch], may_refuse: bool) -> Iterable[str]:
     """Check that each key is granted, to a call that began before any answer about that key."""
-    since = {key: batch.invoked for batch in batches for key in batch.granted}
+    since: dict[int, int] = {}
+    for batch in batches:
+        # A call without an answer may have been granted any of its keys.
+        for key in batch.keys if batch.answered is None else batch.granted:
+            since[key] = min(batch.invoked, since.get(key, batch.invoked))
     for batch in batches:
         if batch.answered is None:
-            yield f"{batch} got no answer although all faults ended"
+            if not may_refuse:
+                yield f"{batch} got no answer although all faults ended"
             continue
         for key in batch.keys:
             if key not in since or since[key] > batch.answered:
@@ -60,6 +65,10 @@ def check_first_seen(
     batches: Sequence[Batch], reports: Sequence[str], is_damaged: bool
 ) -> tuple[Verdict, ...]:
     """Return the verdicts. A set that was damaged on purpose may refuse calls, but never lie."""
-    checkers = [granted_at_most_once, repetitions_agree, *([] if is_damaged else [granted_in_time])]
-    verdicts = [Verdict(one.__name__, tuple(one(batches))[:20]) for one in checkers]
-    return *verdicts, Verdict("no_false_damage", tuple(reports[:20]))
+    evidence = {
+        "granted_at_most_once": granted_at_most_once(batches),
+        "repetitions_agree": repetitions_agree(batches),
+        "granted_in_time": granted_in_time(batches, may_refuse=is_damaged),
+        "no_false_damage": reports,
+    }
+    return tuple(Verdict(name, tuple(found)[:20]) for name, found in evidence.items())
