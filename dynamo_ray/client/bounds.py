@@ -96,7 +96,7 @@ class _Distinct:
 def read_dict(
     given: Any, item_bytes: int, check: Callable[[Sized], object] = len
 ) -> dict[Any, Any]:
-    """Return a dict of a mapping's items, or of pairs. `check` may refuse it as it grows."""
+    """Return `dict(given)`, for a mapping or pairs. `check` may refuse it as it grows."""
     held: dict[Any, Any] = {}
 
     def add(chunk: Any) -> None:
@@ -105,19 +105,31 @@ def read_dict(
 
     if isinstance(given, _IN_MEMORY):
         add(given)
-    elif hasattr(given, "keys") or hasattr(given, "items"):
+    elif hasattr(given, "keys"):
         check_length(given, item_bytes)
-        keyed = not hasattr(given, "items")
-        pairs = ((key, given[key]) for key in given.keys()) if keyed else given.items()  # noqa: SIM118
-        # Many keys may share one value, so values do not count.
-        read_into(held, pairs, item_bytes, add, lambda chunk: text_bytes(dict(chunk)))
+        pairs = ((key, given[key]) for key in given.keys())  # noqa: SIM118
+        read_into(held, pairs, item_bytes, add, _text_bytes_of_keys)
     else:
         read_into(held, given, item_bytes, add, _text_bytes_of_pairs)
     return held
 
 
+def read_items(mapping: Any, item_bytes: int) -> dict[Any, Any]:
+    """Return `dict(mapping.items())`, which may differ from `dict(mapping)`."""
+    if isinstance(pairs := mapping.items(), _IN_MEMORY):
+        return dict(pairs)
+    check_length(mapping, item_bytes)
+    held: dict[Any, Any] = {}
+    read_into(held, pairs, item_bytes, held.update, _text_bytes_of_keys)
+    return held
+
+
 def text_bytes(items: Iterable[Any]) -> int:
     return sum(map(length_hint, items))
+
+
+def _text_bytes_of_keys(pairs: list[Any]) -> int:
+    return text_bytes(dict(pairs))  # many keys may share one value, so values do not count
 
 
 def _text_bytes_of_pairs(pairs: list[Any]) -> int:

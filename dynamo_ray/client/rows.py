@@ -14,7 +14,7 @@ from types import NoneType
 from typing import Any, TypeVar
 
 from dynamo_ray import forks, runtime
-from dynamo_ray.client.bounds import KEY_BYTES, read_dict, read_distinct
+from dynamo_ray.client.bounds import KEY_BYTES, read_dict, read_distinct, read_items
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.core.versions.repeats import TIME_BYTES
@@ -215,7 +215,7 @@ def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key,
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
             " convert a list of pairs with dict(pairs)"
         )
-    return items if type(items) is dict else read_dict(items, KEY_BYTES)
+    return items if type(items) is dict else read_items(items, KEY_BYTES)
 
 
 def valid_items(items: Mapping[Any, Any]) -> Checked:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from email import message_from_string
 from fractions import Fraction
 from itertools import count, repeat
 
@@ -159,6 +160,21 @@ def test_collections_in_memory_have_no_limit(client, low_limit):
     for given in (keys, set(keys), dict.fromkeys(keys).keys()):
         assert len(client.get_many(given)) == 100
     assert len(client.get_many(np.array(keys[:10], object))) == 10
+
+
+def test_put_many_takes_a_mapping_by_its_items(client):
+    class Encoding(dict):
+        def items(self):
+            return ((key, value.upper()) for key, value in super().items())
+
+    client.put_many(Encoding({(key := fresh()): b"value"}))
+    assert client.get(key).value == b"VALUE"
+
+
+def test_shared_dict_takes_a_mapping_as_dict_does(client):
+    headers, fields = message_from_string("a: first\na: last\n"), client.shared_dict(fresh())
+    fields.update(headers)
+    assert fields.read() == dict(headers) == {"a": "first"}
 
 
 def test_long_iterator_is_accepted_if_it_fits(client):
