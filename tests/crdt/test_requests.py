@@ -203,6 +203,19 @@ async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypa
 
 
 @on_cluster()
+async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, client, monkeypatch):
+    items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
+    await items.add(LARGE)
+    await asyncio.sleep(4)
+    slow_folds(monkeypatch, 0.5)
+    clearing = asyncio.ensure_future(other.shared_set("set").clear())
+    await asyncio.sleep(0.2)
+    await asyncio.gather(items.add(1), clearing)
+    await asyncio.sleep(5)
+    assert await items.read() == {1}
+
+
+@on_cluster()
 async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(cluster, client):
     for ttl_s in (1, 4):
         items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)

@@ -275,6 +275,10 @@ class _Change:
         try:
             dot = reserved_dot(_clock_of(context), _clock_of(self._context))
             if (last := await self._await_renewal(first, dot)) is not None:
+                if not policy.large_versions(state_of(last)):
+                    # The value may have expired meanwhile, so the first read is renewed. But it
+                    # may also have been emptied, and those removals must last as long.
+                    change, last = merge([change, *map(decode, last.values)]), first
                 folded = fold(self._kind, state_of(last), decode)
                 await self._renew(first, last, folded, change, has_waiters=True)
         except DynamoError as error:  # rule known-outcomes
@@ -282,7 +286,7 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait until another client has folded the put `change`, or return the read to fold."""
+        """Wait until another client has folded the put `change`, or return the last read."""
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
         ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
@@ -292,7 +296,7 @@ class _Change:
             pause_s = min(1.5 * pause_s, MAX_POLL_S)
             found = await self._get()
             if not policy.large_versions(state := state_of(found)):
-                return first  # the value may have expired while this change was waiting
+                break
             if change is not None and self._is_renewed(state, change):
                 return None
             context = self._context
