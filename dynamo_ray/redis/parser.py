@@ -176,6 +176,8 @@ def _count(text: bytes, is_authenticated: bool) -> int:
 
 def split_words(line: bytes) -> list[bytes]:
     """Split an inline command into words, which may be quoted as in redis-cli."""
+    if b'"' not in line and b"'" not in line:
+        return line.split()
     line, words, at = line.strip(), list[bytes](), 0
     while at < len(line):
         found = _WORD.match(line, at)

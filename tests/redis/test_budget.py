@@ -234,7 +234,7 @@ def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
         async with serving(tmp_path) as cluster:
             clients = [await cluster.redis() for _ in range(20)]
             server = cluster.server()
-            server.store.budgets.clock = lambda: server.commands["echo"] * 0.3
+            server.store.budgets.clock = lambda: server.commands["echo"] * 0.03
             for connection in server.connections:
                 connection.data_received(request("ECHO", "x" * 1000))
             assert server.commands["echo"] == 4

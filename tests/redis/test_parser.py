@@ -116,6 +116,8 @@ def test_error(data, is_authenticated, error):
 
 
 def test_inline_quoting():
+    bare = b" a\t\x0b\x0c b\\n\x1c\x85\r"
+    assert [*split_words(bare), b""] == split_words(bare + b' ""') == [b"a", b"b\\n\x1c\x85", b""]
     assert split_words(b' a  "\\n\\x41\\"" \'it\\\'s\' "" ') == [b"a", b'\nA"', b"it's", b""]
 
 

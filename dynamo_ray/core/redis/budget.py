@@ -23,6 +23,8 @@ ROUND_TRIP_S, MAX_ROUND_TRIPS_S = 150e-6, 0.6
 # that turn, so that many connections cannot add up their limits. Work is quick if it has taken
 # less than QUICK_S, on values of up to QUICK_BYTES, in commands of up to QUICK_WORDS.
 QUICK_S, QUICK_BYTES, QUICK_WORDS = 0.002, 32 * 1024, 128
+# Long input waits after this much work in a turn. That fails nothing, so it can begin much sooner.
+DEFER_S = 0.1
 # The loop takes the input of only some connections at a time. So a turn goes on while this many new
 # ones are heard in each iteration, because others may still be waiting behind them.
 BACKLOG_CONNECTIONS = 32
@@ -77,8 +79,8 @@ class Budgets:
         self._scripts_s += cpu_s
 
     def defers(self, work: Callable[[], None]) -> bool:
-        """If this turn is used up, queue `work` for the next one, and return True."""
-        if self.turn_s(self.clock()) <= MAX_CPU_S:
+        """If this turn has been long, queue `work` for the next one, and return True."""
+        if self.turn_s(self.clock()) <= DEFER_S:
             return False
         self._waiting.append(work)
         return True
