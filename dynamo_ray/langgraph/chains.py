@@ -12,8 +12,7 @@ from typing import Any
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from langchain_core.callbacks import BaseCallbackHandler, BaseCallbackManager
-from langchain_core.runnables import RunnableConfig
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 
@@ -76,11 +75,8 @@ def running_nodes() -> list[Chain]:
     return [node for node in _nodes.get() if node.is_running]
 
 
-def starting_graph(config: RunnableConfig) -> Chain:
-    """Return the graph that is making its first call of a checkpointer, with this config."""
-    manager = config.get("callbacks")
-    if isinstance(manager, BaseCallbackManager) and WATCHER not in manager.handlers:
-        manager.add_handler(WATCHER)  # one that was made by hand gets no hooks
+def starting_graph() -> Chain:
+    """Return the graph that is making its first call of a checkpointer."""
     graph = _started.get()
     if graph is None or graph.is_graph or not graph.is_running:
         _started.set(graph := Chain(is_unreported=True))

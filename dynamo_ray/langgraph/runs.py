@@ -88,7 +88,7 @@ class Runs:
             invocation = self._known(thread, config["configurable"])
             if invocation is None:
                 node, outer = self._calling_node(thread)
-                graph = starting_graph(config)
+                graph = starting_graph()
                 run = outer.run if outer else self._new_run(thread, config).begin(graph)
                 invocation = Invocation(run, runtime.control, graph, node)
                 self._by_control[id(runtime.control), thread.id] = invocation

@@ -247,12 +247,14 @@ def test_answer_that_was_cancelled_in_another_process_can_be_replaced(
     compare(program)
 
 
-def test_answer_that_was_cancelled_in_a_task_that_lives_on_can_be_replaced(compare):
+@pytest.mark.parametrize("callbacks", [list, lambda: AsyncCallbackManager([])])
+def test_answer_that_was_cancelled_in_a_task_that_lives_on_can_be_replaced(compare, callbacks):
     async def program(saver):
         async def session():
             with pytest.raises(TimeoutError) as _kept_alive:
                 async with asyncio.timeout(1):
-                    await graph.ainvoke(Command(resume="approve"), on())
+                    config = on() | {"callbacks": callbacks()}
+                    await graph.ainvoke(Command(resume="approve"), config)
             await asyncio.sleep(2)
 
         graph = chain(saver, pay_with_a_subgraph)
