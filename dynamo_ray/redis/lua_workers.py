@@ -45,11 +45,12 @@ class ForkServer:
         self._worker: Channel | None = None
         self._silences = 0
         self._control, theirs = self._new_channel()
+        paths = [*map(str, sys.path), _PACKAGES]
         with theirs:
             try:
                 self._process = subprocess.Popen(
                     [sys.executable, "-SPm", "dynamo_ray.redis.lua_process", LOADED_CODE],
-                    env={**os.environ, "PYTHONPATH": os.pathsep.join([*sys.path, _PACKAGES])},
+                    env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
                     stdin=theirs.fileno(),
                     start_new_session=True,
                 )

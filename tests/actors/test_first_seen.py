@@ -9,6 +9,7 @@ import sys
 import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import ray
@@ -141,7 +142,6 @@ def urls_of(dataset):
     return sorted(row["url"] for row in dataset.take_all())
 
 
-@pytest.mark.slow
 def test_drop_seen_gives_the_same_keys_in_every_pass(cluster, data, tmp_path):
     def die_once(rows):
         if not (tmp_path / "died").exists():
@@ -181,3 +181,16 @@ def test_drop_seen_refuses_unusable_keys_before_it_claims_any(cluster, data):
     assert dynamo_ray.drop_seen(pages.limit(0), cluster.name, column="url").count() == 0
     with cluster.connect(timeout_s=10) as client:
         assert client.exact.first_seen(["/a"], name="nulls") == [True]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(330)
+def test_drop_seen_keeps_the_rows_of_a_block_that_ray_data_rebuilds(data, tmp_path):
+    # Without this file, Ray's head asks for a cloud's metadata.
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
+    env = {name: text for name, text in os.environ.items() if not name.startswith("RAY_A")}
+    env |= {"HOME": str(tmp_path), "DYNAMO_RAY_HOME": str(tmp_path / "home")}
+    env |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(16).hex()}
+    command = [sys.executable, Path(__file__).with_name("lost_block.py"), tmp_path]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
+    assert "rows: 50000" in done.stdout, done.stderr[-3000:]
