@@ -196,7 +196,7 @@ def test_folder_within_such_a_table_is_refused(tmp_path: Path, log: str, folder:
         loaded(written(tmp_path, {log: b"{}"}) / folder)
 
 
-@pytest.mark.parametrize("part", [b"", gzip.compress(b"")])
+@pytest.mark.parametrize("part", [b"", gzip.compress(b"")], ids=["plain", "gzip"])
 def test_folder_of_empty_parts_is_refused(tmp_path: Path, part: bytes) -> None:
     with pytest.raises(CommandError, match="is empty"):
         loaded(written(tmp_path, {"_SUCCESS": b"{}", "0.json": part}))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import random
 import socket
 import threading
 from collections.abc import Iterator
@@ -134,7 +134,11 @@ def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
     assert isinstance(caught.value, ConnectionError)
 
 
-@pytest.mark.parametrize("words", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", os.urandom(4096)])
+@pytest.mark.parametrize(
+    "words",
+    [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", random.Random(1).randbytes(4096)],
+    ids=["nothing", "http", "noise"],
+)
 def test_connect_to_foreign_service_raises_cluster_not_found(
     foreign_server: Any, token: str, words: bytes
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import resource
@@ -336,19 +337,25 @@ def test_closed_connections_leave_no_link(tmp_path):
     run(scenario())
 
 
-def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path):
+def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path, monkeypatch):
+    refused = []
+
+    def refuse(listening):
+        # A real limit would also hit the files that the node writes in the background.
+        refused.append(listening)
+        raise OSError(errno.EMFILE, "Too many open files")
+
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer, errors = await Peer.of(cluster), []
             asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
-            limits = resource.getrlimit(resource.RLIMIT_NOFILE)
             with socket.create_connection((HOST, peer.node.record.port)):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
-                try:
-                    assert isinstance(await peer.fetch(b"first"), Fetched)
-                finally:
-                    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-                assert errors == []
+                with monkeypatch.context() as patch:
+                    patch.setattr(socket.socket, "accept", refuse)
+                    await until(lambda: refused, 20)
+                    for _ in range(50):
+                        assert isinstance(await peer.fetch(b"first"), Fetched)
+                assert errors == [] and len(refused) < 25
                 await until(lambda: peer.node.listener.strangers, 20)
 
     run(scenario())
