@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.exact.content import HEAD
 from dynamo_ray.core.exact.validity import is_valid_page
-from dynamo_ray.core.messages.exact import Kind, Vote, Voted
+from dynamo_ray.core.messages.exact import Ballots, Kind, SetCutoff, Vote, Voted
 from dynamo_ray.sim.linearizable import NoResult
 from tests.exact.stage import Stage
 
@@ -73,3 +74,29 @@ def test_corrupt_content_in_a_vote_is_not_proposed_again(kept) -> None:
     assert isinstance(stage.get(0), NoResult)
     stage.only()
     assert stage.get(0) == b"value"
+
+
+@pytest.mark.parametrize("kind", [Voted, Ballots, SetCutoff])
+def test_corrupt_floor_is_not_stored(kind, monkeypatch) -> None:
+    floor = bytes(16) + b"junk"  # an id and half of a version number
+
+    def damage(source, target, message) -> bool:
+        if isinstance(message, kind):
+            if kind is Voted:
+                message.floors[:] = [one and floor for one in message.floors]
+            else:
+                object.__setattr__(message, "floor", floor)
+            damaged.append(message)
+        return False
+
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 1000)
+    stage, damaged = Stage(), []
+    stage.do(0, Kind.DELETE)
+    stage.go(6000)
+    stage.only(0, 1)
+    stage.holds = damage
+    stage.put(0, b"value")
+    stage.do(0, Kind.DELETE)
+    stage.go(6000)
+    stored = [one for node in stage.nodes for one in node.owner.registers.maps[0].values()]
+    assert damaged and not any(b"jun" in one for one in stored)

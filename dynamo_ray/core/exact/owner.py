@@ -20,7 +20,7 @@ from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.sweep import ExactSweeper
-from dynamo_ray.core.exact.validity import CORRUPT, is_valid_content, is_valid_page, is_valid_vote
+from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
@@ -33,7 +33,6 @@ from dynamo_ray.core.messages.exact import (
     Operate,
     SetCutoff,
     Vote,
-    Voted,
 )
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
 from dynamo_ray.core.settings import Settings
@@ -123,8 +122,7 @@ class ExactOwner:
             return self._route_local(
                 self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
             )
-        contents = message.contents if isinstance(message, Vote) else ()
-        if not all(one is None or is_valid_content(one) for one in contents):
+        if not is_valid_request(message):
             return [Reply(to, CORRUPT)]
         if no_room is not None and isinstance(message, Vote):
             values = [decode_content(one or b"").value for one in message.contents]
@@ -151,7 +149,7 @@ class ExactOwner:
         return isinstance(request, Inherit | Forget | Vote | ListBallots | SetCutoff)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
-        if isinstance(reply, Voted) and not is_valid_vote(reply):
+        if not is_valid_reply(request, reply):
             reply = CORRUPT
         return self._route_local(self._on_reply(node, request, reply, now_ms))
 

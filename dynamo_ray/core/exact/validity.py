@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from typing import Any
 
 from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
 from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, make_ballot, split_register
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, PUNCTUAL
-from dynamo_ray.core.exact.metadata import SLOT, decode_meta
-from dynamo_ray.core.messages.exact import Voted
+from dynamo_ray.core.exact.metadata import SLOT, Floor, decode_meta
+from dynamo_ray.core.messages.exact import Ballots, SetCutoff, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused
 
 CORRUPT = Refused(
@@ -17,22 +18,23 @@ CORRUPT = Refused(
     "the data of an exact key is corrupt and was not stored; check the sending node's files with"
     " `dynamo-ray data verify`",
 )
+_FLOOR_HEAD_BYTES = len(Floor(version=1).to_bytes())  # the part before the promised ballot
 
 
-def is_valid_content(content: bytes) -> bool:
-    if len(content) < HEAD.size:
-        return False
-    flags, *_, count = HEAD.unpack_from(content)
-    end: int = HEAD.size + count * ENTRY.size
-    if not flags:
-        return len(content) == end
-    return flags in (HAS_VALUE, HAS_VALUE | PUNCTUAL) and len(content) >= end
+def is_valid_request(request: object) -> bool:
+    """Return whether the contents or the floor that an owner is asked to store are intact."""
+    if isinstance(request, Vote):
+        return all(one is None or _is_valid_content(one) for one in request.contents)
+    return not isinstance(request, SetCutoff) or _is_valid_floor(request.floor, request.lines)
 
 
-def is_valid_vote(reply: Voted) -> bool:
-    """Return whether the contents in an owner's reply are intact. A proposer may store them."""
-    rows = zip(reply.accepted, reply.contents, strict=False)
-    return all(one is None or _fits(accepted, one) for accepted, one in rows)
+def is_valid_reply(request: Any, reply: object) -> bool:
+    """Return whether the contents and floors in an owner's reply are intact. They may be stored."""
+    if isinstance(reply, Voted):
+        rows = zip(reply.accepted, reply.contents, strict=False)
+        has_contents = all(one is None or _fits(accepted, one) for accepted, one in rows)
+        return has_contents and all(map(_is_valid_floor, reply.floors, request.lines))
+    return not isinstance(reply, Ballots) or _is_valid_floor(reply.floor, request.lines)
 
 
 def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
@@ -44,6 +46,16 @@ def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
         return False
 
 
+def _is_valid_content(content: bytes) -> bool:
+    if len(content) < HEAD.size:
+        return False
+    flags, *_, count = HEAD.unpack_from(content)
+    end: int = HEAD.size + count * ENTRY.size
+    if not flags:
+        return len(content) == end
+    return flags in (HAS_VALUE, HAS_VALUE | PUNCTUAL) and len(content) >= end
+
+
 def _is_valid_register(register: bytes) -> bool:
     promised, accepted, content = split_register(register)
     is_whole = encode_register(promised, accepted, content) == register
@@ -51,7 +63,14 @@ def _is_valid_register(register: bytes) -> bool:
 
 
 def _fits(accepted: bytes, content: bytes) -> bool:
-    return is_valid_content(content) if accepted else not content
+    return _is_valid_content(content) if accepted else not content
+
+
+def _is_valid_floor(floor: bytes, lines: bytes) -> bool:
+    if not floor:
+        return True
+    ballot_bytes = len(floor) - _FLOOR_HEAD_BYTES
+    return ballot_bytes in (0, len(make_ballot(lines, 0, MAX_NODE_ID)))
 
 
 def _is_valid_meta(memory: bytes) -> bool:
