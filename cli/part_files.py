@@ -14,7 +14,7 @@ from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
 from .csv_rows import CsvSource
 from .exits import CommandError, UsageError
-from .hive_partitions import FOLDER, INTEGER, partition_of
+from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
 from .inputs import InputFormat, Source, open_file, walk
 from .items import Columns, SizeLimits
 from .text_files import EmptyInputError
@@ -31,10 +31,11 @@ HIDDEN = re.compile(r"\..*|_[^=]*")  # as in Spark; a partition column may begin
 # Tables whose folders also keep replaced and deleted rows, which only their log tells apart.
 LOGGED = {
     "Delta Lake": re.compile(r"(^|/)_delta_log/"),
-    "Hudi": re.compile(r"(^|/)\.hoodie/"),
+    "Hudi": re.compile(r"(^|/)\.hoodie(/|_partition_metadata)"),
     "Iceberg": re.compile(r"(^|/)metadata/[^/]*\.metadata\.json(\.gz)?$"),
     "transactional Hive": re.compile(r"(^|/)(delete_)?delta_\d{7,}_\d{7,}[^/]*/"),
 }
+ICEBERG_VERSION = re.compile(r"v\d+\.|\d{5,}-")  # how the names of its metadata files begin
 DYNAMODB_MANIFEST = "manifest-files.json"
 LEFT_OUT = "files left out as manifests, or because a name in their path begins with _ or a dot"
 STREAMED = "_spark_metadata is not read, so parts of batches that failed are loaded, too"
@@ -144,15 +145,17 @@ def _check_not_a_log(name: str, subject: str) -> None:
 
 
 def _check_table_above(folder: Path) -> None:
-    """Refuse a partition of a table that has a log, and the folder `data` of an Iceberg table."""
-    table = inner = folder.resolve()
-    while FOLDER.fullmatch(table.name):
-        table = table.parent
-    logs = [table / "_delta_log", table / ".hoodie"] if table != inner else []
+    """Refuse a folder within a table that has a log. Its name need not be COLUMN=VALUE."""
+    inner = folder.resolve()
+    logs = [above / "_delta_log" for above in inner.parents]
+    # Other programs also have a folder .hoodie. Hudi marks each of its partitions with a file.
+    logs += [table / ".hoodie" for table in inner.parents[: len(columns_above(inner))]]
     names = [f"{log.name}/" for log in logs if os.path.isdir(log)]
-    if table.name == "data":
-        with suppress(OSError):
-            names += [f"metadata/{name}" for name in os.listdir(table.parent / "metadata")]
+    for data in (inner, *inner.parents):
+        if data.name == "data":
+            with suppress(OSError):
+                versions = filter(ICEBERG_VERSION.match, os.listdir(data.parent / "metadata"))
+                names += [f"metadata/{name}" for name in versions]
     for name in names:
         _check_not_a_log(name, f"{folder} is a part of")
 

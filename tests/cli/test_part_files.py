@@ -184,13 +184,16 @@ def test_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: str
     ("log", "folder"),
     [
         ("_delta_log/0.json", "country=de"),
+        ("_delta_log/0.json", "Xy"),  # with column mapping
         (".hoodie/x", "year=2026/country=de"),
+        ("2026/de/.hoodie_partition_metadata", "2026/de"),
+        ("metadata/00001-ab.metadata.json", "data/0101/0110"),  # in the layout for object stores
         ("metadata/v1.metadata.json", "data"),
         ("metadata/v1.metadata.json", "data/country=de"),
     ],
 )
 def test_folder_within_such_a_table_is_refused(tmp_path: Path, log: str, folder: str) -> None:
-    rows = {"metadata/notes.txt": b"", f"{folder}/0.parquet": parquet(key=["deleted"])}
+    rows = {"metadata/a.metadata.json": b"", f"{folder}/0.parquet": parquet(key=["deleted"])}
     assert "deleted" in loaded(written(tmp_path, rows) / folder).values
     with pytest.raises(CommandError, match="export its current rows"):
         loaded(written(tmp_path, {log: b"{}"}) / folder)
