@@ -100,7 +100,10 @@ def test_int96_keeps_its_range_and_precision_at_any_depth(tmp_path: Path) -> Non
 
 
 def test_int96_before_1970_as_older_pyarrow_wrote_it(tmp_path: Path) -> None:
-    """It wrote 03:00 of 1950-01-02, 0001-01-01, 9999-12-31 and 1500-01-02. The last is unclear."""
+    """The sample has four times, each at 03:00: 1950-01-02, 0001-01-01, 9999-12-31 and 1500-01-02.
+
+    The last one cannot be told from a time 584 years later, so `load` adds a note.
+    """
     found = sample(tmp_path, OLD_INT96)
     days = ["1950-01-02", "0001-01-01", "9999-12-31"]
     assert [row["v"] for row in found.rows.values()][:3] == [f"{day}T03:00:00" for day in days]

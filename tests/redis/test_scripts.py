@@ -162,6 +162,12 @@ def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_pat
     assert evaluate("return 1") == 1
 
 
+def test_import_path_may_hold_path_objects(evaluate, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])
+    lua_workers.close_processes()
+    assert evaluate("return 1") == 1
+
+
 def test_processes_end_with_their_connections(evaluate):
     evaluate("return 1")
     server = lua_workers._idle.pop()
