@@ -24,12 +24,18 @@ def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
 
     While the marker exists, the node writes only data that those releases can read. `is_founder`
     says whether the node is one of the cluster's first nodes. Call this before opening the store.
+    Raises WriteFailedError if not even an empty file can be created.
     """
     # Either an old release used the directory last, or a new node joins nodes that may run one.
     is_used = disk.exists(identities.PATH)
-    if not disk.exists(FOLDER) and (is_used or not is_founder):
-        with suppress(WriteFailedError):  # harmless: a full disk accepts no exact keys either
-            replace_file(disk, EARLIER, TEXT if is_used else JOINED)
+    if disk.exists(FOLDER) or (is_founder and not is_used):
+        return
+    try:
+        replace_file(disk, EARLIER, TEXT if is_used else JOINED)
+    except WriteFailedError:
+        if not is_legacy(disk):
+            disk.write(EARLIER, ())  # an empty file usually fits on a full disk
+            disk.sync_dir("")
 
 
 def is_legacy(disk: Disk) -> bool:

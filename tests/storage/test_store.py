@@ -490,6 +490,20 @@ def test_killed_process_loses_no_record_that_it_reported(tmp_path: Path) -> None
     assert held(found) == replayed(record(n) for n in range(found.position))
 
 
+def test_node_that_is_upgraded_on_a_full_disk_stays_readable_for_the_old_release() -> None:
+    """Otherwise it would log deltas and vote as soon as the disk has room again."""
+    disk = SimulatedDisk("n1", Random(1))
+    started(disk).close()
+    disk.room = 0
+    with pytest.raises(WriteFailedError, match="free some space"):
+        mark_legacy(disk)
+    disk.room = 5  # enough for a directory entry
+    mark_legacy(disk)
+    disk.room = None
+    disk.lose_power()
+    assert started(disk).is_held_back
+
+
 @pytest.mark.parametrize("is_founder", [True, False])
 def test_feature_level_that_has_begun_survives_a_power_loss(is_founder: bool) -> None:
     """Otherwise the node could hand over its slots without the exact-key votes cast since then."""
