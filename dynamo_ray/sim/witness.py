@@ -50,13 +50,17 @@ class Witness:
         self.mints_in_chunk: list[Mint] = []
         """The mints at the start of the input that a lease is handling."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
+        self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
         """For each key with a hint, the owners that the key's latest log record names."""
         self._stopped_at = 0
         self._is_intact = True
         """True if the next startup must recover exactly the states that were logged."""
         self._unlogged: set[tuple[bytes, bytes | None]] = set()
-        """The (key, state) pairs that a snapshot saw at durability `memory`, logged or not."""
+        """The (key, state) pairs that a snapshot saw at durability `memory`, logged or not.
+
+        Deltas that were logged later are applied to them, as a recovery would.
+        """
         self._has_deltas = False
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()
@@ -224,6 +228,11 @@ class Witness:
     def _on_row(self, row: LogRow) -> None:
         host = self._host
         held, history = self.logged.get(row.key), host.history
+        if row.state and is_delta(row.state):
+            self._unlogged = {
+                (key, apply_record(state, row.state) if key == row.key else state)
+                for key, state in self._unlogged
+            }
         row = row._replace(state=row.state and apply_record(held, row.state))
         if (
             held is not None
@@ -239,6 +248,8 @@ class Witness:
         if row.state is None:
             self.logged.pop(row.key, None)
             if row.partition not in host.replica.owned:
+                if held is not None:
+                    self._deleted[row.key] = held
                 if was_hinted or row.partition in self.ever_owned:
                     self._check_handed_over(row, held)
             return
@@ -299,26 +310,22 @@ class Witness:
         if not level.survives_process and not durable:
             return
         if isinstance(message, Minted | Fetched):
-            keys, partitions, states = request.keys, request.partitions, message.states
+            keys, states = request.keys, message.states
         elif isinstance(message, Merged) and isinstance(request, Merge):
-            keys, partitions, states = request.keys, request.partitions, request.states
-        elif isinstance(message, Copied):
+            keys, states = request.keys, request.states
+        elif isinstance(message, Copied) or (isinstance(message, Ranged) and not request.exact):
             keys, states = message.keys, message.states
-            partitions = [request.partition] * len(keys)
-        elif isinstance(message, Ranged) and not request.exact:
-            keys, states = message.keys, message.states
-            partitions = [partition_of(key, host.settings.partitions) for key in keys]
         else:
             return
         held = self.synced if durable else self.logged
-        owned = host.replica.owned
-        for key, partition, state in zip(keys, partitions, states, strict=True):
+        for key, state in zip(keys, states, strict=True):
             known = held.get(key)
-            if not state or known == state or (known is None and partition not in owned):
+            if not state or known == state:
                 continue
-            # The node may have removed the tombstone after it prepared the reply.
+            # The node may have removed a tombstone or a delivered copy after it prepared the reply.
             reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
-            if not any(has_seen(one, state) for one in (known, *reaped) if one is not None):
+            logged = known, self._deleted.get(key), *reaped
+            if not any(has_seen(one, state) for one in logged if one is not None):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
                 host.violation("persist", text)
 
