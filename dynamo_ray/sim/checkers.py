@@ -339,8 +339,6 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
             later = of.closure(one for one in dots if of.mints[one].write != write.number)
             by = [of.mints[one] for one in later - own if own & of.direct[one]]
             by.sort(key=lambda minted: minted.at)
-            if by and by[0].context is None and by[0].node not in oracle.history.owners[key]:
-                continue  # known limit: a stand-in replaced an unread version (docs/decisions.md)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
             if at < FOREVER:
                 logged = [clock for t, clock in oracle.history.clocks[key] if t + SPREAD_US <= at]

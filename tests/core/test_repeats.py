@@ -193,6 +193,28 @@ def test_second_mint_of_an_already_replaced_put_stays_hidden() -> None:
     assert read(node.maps[OWNED][b"k"]) == {dot("c", 1): b"new"}
 
 
+@pytest.mark.parametrize("has_read", [True, False])
+def test_put_that_was_overwritten_at_a_stand_in_hides_its_retry_at_an_owner(has_read) -> None:
+    """No node ever holds both versions, because the stand-in delivers only the overwrite."""
+    stand_in = replica(A, owned=())
+    first = put(stand_in, b"k", b"old", put_id=PUT, hint_for=B)
+    delivered = put(stand_in, b"k", b"new", clock_of(first) if has_read else None, hint_for=B)
+    owner = replica(B)
+    for one in (SECOND, delivered):
+        owner.on_merge("co", merge_of(b"k", one))
+    assert list(read(owner.maps[OWNED][b"k"]).values()) == [b"new"]
+
+
+def test_context_of_a_chain_of_puts_at_a_stand_in_stops_growing() -> None:
+    stand_in, context = replica(A, owned=()), None
+    for i in range(3 * MAX_IDLE_MARKS):
+        put_id = (NOW_MS + i).to_bytes(6, "big") + b"chance...."
+        message = Mint([b"k"], [OWNED], [b"%d" % i], [context], [put_id], [0], B)
+        context = minted(stand_in.on_mint("co", message, NOW_MS)).contexts[0]
+    assert len(marked_puts(decode(context).clock)) == MAX_IDLE_MARKS + 1
+    assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
+
+
 def test_second_mint_that_overwrote_its_successor_is_visible_beside_a_sibling() -> None:
     """Hiding the second mint would leave neither its value nor the one that it overwrote."""
     node = replica(A)

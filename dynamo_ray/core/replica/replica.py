@@ -47,7 +47,13 @@ from dynamo_ray.core.versions.mint import (
     stored_put_id,
 )
 from dynamo_ray.core.versions.pieces import RemovedVersion
-from dynamo_ray.core.versions.repeats import mark_in, mark_of, replaced_puts, with_mark
+from dynamo_ray.core.versions.repeats import (
+    mark_in,
+    mark_of,
+    normalize_marks,
+    replaced_puts,
+    with_mark,
+)
 from dynamo_ray.core.versions.version import (
     Kind,
     MalformedStateError,
@@ -281,9 +287,13 @@ class Replica:
             minted = mint(held, dot, context, body)
         except MalformedStateError:
             return INVALID_CONTEXT
-        if message.again:
+        # A stand-in's version may be overwritten before any owner sees it. Only the mark can then
+        # tell the owners that a retry of this put is outdated.
+        if message.again or message.hint_for:
             mark = mark_of(put_id, operation)
-            state, delta = with_mark(minted.state, mark), with_mark(minted.delta, mark)
+            # Without the cleanup, a chain of puts would add one mark to its context with each put.
+            state = normalize_marks(with_mark(minted.state, mark))
+            delta = normalize_marks(with_mark(minted.delta, mark))
             minted = minted._replace(state=state, delta=delta)
         state, delta, removed = minted
         if self._has_too_many_siblings(held, state):
