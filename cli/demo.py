@@ -158,7 +158,7 @@ def _cluster_in(folder: Path) -> Iterator[Profile]:
 
 def _start_command() -> str:
     return (
-        f"import sys; sys.path[:] = {sys.path!r}; from {__package__}.main import run; "
+        f"import sys; sys.path[:] = {[*map(str, sys.path)]!r}; from {__package__}.main import run; "
         f"run(['start', {NAME!r}, '--data-dir', *sys.argv[1:]])"
     )
 

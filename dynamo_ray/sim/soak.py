@@ -162,7 +162,7 @@ def _worker(
     share: Sequence[int], workloads: Sequence[str], hash_seed: int
 ) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, map(str, sys.path)))
     command = [sys.executable, "-c", WORKER_CODE, _format_seeds(share), *workloads]
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, bufsize=0)
 

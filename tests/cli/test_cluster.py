@@ -346,7 +346,7 @@ def test_start_without_name_announces_new_default_cluster(
     )
     kept(at_home, "default")
     done = dr("start", "--dry-run")
-    assert "cluster default: " in done.err and "again, from" in done.err
+    assert "cluster default: " in done.err and "starts again, from its data in" in done.err
     assert "cluster carts: " in dr("start", "--data-dir", f"{at_home}/data/carts", "--dry-run").err
     assert "cluster default: " in dr("start", "--data-dir", f"{tmp_path}/new", "--dry-run").err
 
