@@ -157,5 +157,6 @@ async def embedded_channel(charter: Charter, secrets: list[bytes], view: View) -
     server = CoordinatorServer(charter, secrets, runtime.random_bytes(8), view)
     server.start_embedded()
     await server.wait_for_nodes(charter.settings.times.suspect_s)
-    await server.wait_for_nodes(READY_S, at_least=charter.settings.n)
+    if server.peers:  # or else nobody can tell it of any node
+        await server.wait_for_nodes(READY_S, at_least=charter.settings.n)
     return EmbeddedChannel(server)

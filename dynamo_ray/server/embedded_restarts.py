@@ -2,18 +2,16 @@
 
 A restart of the cluster can change all nodes' addresses at once, so no node is left to report the
 new ones. Therefore, when no node is reachable, the cluster is looked up again by name and a new
-coordinator is started. The old coordinator gets time to finish its requests.
+coordinator is started. It takes over only if it reaches a node and the old one still does not. The
+old coordinator then gets time to finish its requests.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
 
-from dynamo_ray.core.messages.kinds import STATUS
 from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.embedded import EmbeddedChannel
 
@@ -47,7 +45,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
     async def _watch(self) -> None:
         while not self._closed:
             await asyncio.sleep(POLL_S)
-            if not self._reaches_a_node():
+            if not _reaches_a_node(self._server):
                 await self._move()
 
     async def _move(self) -> None:
@@ -59,11 +57,16 @@ class EmbeddedCoordinator(EmbeddedChannel):
             return
         finally:
             self._looking = False
-        if found is None or self._closed:
-            if found is not None:
-                found.close()
+        if found is None:
             return
-        self._draining = self._server
+        old, new = self._server, found._server
+        # A lookup during an outage can return old addresses or none, and the next one may be late.
+        if self._closed or _reaches_a_node(old) or not _reaches_a_node(new):
+            if not self._closed and new.charter.cluster_id == old.charter.cluster_id:
+                old.learn(new.view)
+            found.close()
+            return
+        self._draining = old
         self.connection.connected = False
         self._use(found)
         await asyncio.sleep(DRAIN_S)
@@ -74,7 +77,6 @@ class EmbeddedCoordinator(EmbeddedChannel):
             asyncio.get_running_loop().create_task(self._draining.close())
             self._draining = None
 
-    def _reaches_a_node(self) -> bool:
-        reply: list[Any] = []  # the coordinator answers STATUS before `call` returns
-        self.call(STATUS, (), lambda kind, fields: reply.extend(fields), lambda failure: None)
-        return bool(reply and json.loads(reply[0])["connected"])
+
+def _reaches_a_node(server: CoordinatorServer) -> bool:
+    return any(peer.connected for peer in server.peers.values())

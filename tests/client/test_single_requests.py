@@ -51,6 +51,7 @@ from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from tests.server.loopback import Loopback, until
 from tests.server.loopback import run_for_real as run
+from tests.server.test_embedded_restarts import start_at_new_ports
 
 lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
@@ -469,7 +470,7 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
             assert client._shared.single_requests.sender is before.interceptor
             await cluster.stop_all()
             await until(lambda: place._looking)
-            await cluster.start_all()
+            await start_at_new_ports(cluster, place._server.view)
             is_back.set()
             await until(lambda: place.connection is not before)
             assert (await client.get("key")).value == b"value"
