@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeVar
 
 from dynamo_ray.client.rows import Key, types_of
+from dynamo_ray.core.coordination.minted_keys import READ_ONLY_TEXT
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.errors import (
@@ -44,6 +45,8 @@ def error_of_key(
     code, required, received = failure.code, failure.required, failure.received
     if code in (Code.UNAVAILABLE, Code.NOT_READY):
         return UnavailableError(required, received, failure.text)
+    if code == Code.READ_ONLY:
+        return UnavailableError(required, received, READ_ONLY_TEXT)
     if code == Code.NO_MEMORY:
         return ClusterFullError(required, received, failure.text)
     if code == Code.OVERLOADED:

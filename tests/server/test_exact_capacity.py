@@ -1,4 +1,4 @@
-"""Tests of nodes whose memory fills up with exact keys."""
+"""Tests of nodes whose memory or disks fill up with exact keys."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import pytest
 
 from dynamo_ray.core.exact import proposer, sweep
 from dynamo_ray.core.node.memory import estimate_memory
+from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import BatchError, ClusterFullError
+from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from tests.server.loopback import Loopback, run, until
 from tests.server.test_capacity import ONE, little_memory, status_of
 from tests.server.test_exact_expiry import new_keys
@@ -94,5 +95,20 @@ def test_burst_of_large_exact_values_stops_at_the_memory_limit(tmp_path: Path) -
             with pytest.raises(ClusterFullError):
                 for key, value in new_keys(4, bytes(100_000)).items():
                     await exact.put(key, value)
+
+    run(story())
+
+
+def test_full_disks_make_exact_writes_unavailable_rather_than_invalid(
+    tmp_path: Path, monkeypatch
+) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, 3, 1, Settings(partitions=2)) as cluster:
+            exact = (await cluster.connect()).exact
+            monkeypatch.setattr(WriteAdmission, "exact_refusal", lambda *_: READ_ONLY)
+            for write in (lambda: exact.put("k", b"v"), lambda: exact.first_seen(["a"])):
+                with pytest.raises(UnavailableError, match="disks are full") as failed:
+                    await write()
+                assert failed.value.retryable
 
     run(story())
