@@ -28,6 +28,7 @@ RECOVERY_S = 6.0  # a poll's time-out, the longest pause, and the longest lifeti
 IDLE_S = 3.0
 PROMPT_S = 0.5
 LEASE_MS = 1000
+FAST_CALL_S, FAST_SYNC_S = 0.0005, 0.005
 
 
 @dataclass(slots=True)
@@ -98,6 +99,8 @@ class WaitingWorkload(ExactWorkload):
         cluster = self._cluster
         self._may_time_out = False
         if self._wait_for(cluster.has_votes) and not cluster.lost_votes():
+            if self.plan.real_storage:
+                self._speed_up_disks()
             cluster.world.run(RECOVERY_S)
             self._check_idle()
             driver = ExactWorker(cluster, "waker", self.history)
@@ -112,6 +115,13 @@ class WaitingWorkload(ExactWorkload):
             # If the loss of votes is accepted next, later results are not linearizable.
             worker.exact = type(self.history)()
         super().final_check()
+
+    def _speed_up_disks(self) -> None:
+        # A slow disk needs longer for a snapshot than these runs leave between two. Each vote then
+        # waits for several fsyncs, so that a plain get can take longer than PROMPT_S.
+        for computer in self._cluster.computers.values():
+            computer.call_s = min(computer.call_s, FAST_CALL_S)
+            computer.sync_s = min(computer.sync_s, FAST_SYNC_S)
 
     def _check_idle(self) -> None:
         cluster = self._cluster

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from dynamo_ray import runtime
 from dynamo_ray.core.client.waits import Waits
 from dynamo_ray.core.coordination.watches import CoordinatorWatches
 from dynamo_ray.core.exact.watches import OwnerWatches
@@ -15,7 +18,7 @@ from dynamo_ray.sim.waits import run_waiting
 CALM = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 
-@pytest.mark.parametrize("seed", [*range(3), 2000171, 2002517])
+@pytest.mark.parametrize("seed", [*range(3), 2000171, 2001600, 2002517, 2003009])
 def test_waits_and_renewals_are_right_under_faults(seed):
     result = run_waiting(seed)
     assert result.ok, result.wrong
@@ -33,6 +36,18 @@ def test_waits_and_renewals_are_right_under_faults(seed):
 def test_broken_waits_are_found(monkeypatch, where, name, broken, found):
     monkeypatch.setattr(where, name, broken)
     assert any(found in text for text in run_waiting(1, CALM).wrong)
+
+
+def test_late_wake_up_is_found_in_a_run_with_slow_disks_and_frequent_snapshots(monkeypatch):
+    plan = replace(CALM, real_storage=True, append_us=20_000, sync_us=60_000)
+    assert run_waiting(1, plan).ok
+
+    def read_late(self, key, one):
+        if not one.is_reading:
+            self._due.set(key, runtime.monotonic() + 0.6)
+
+    monkeypatch.setattr(Waits, "_read_after_pause", read_late)
+    assert any("has missed" in text for text in run_waiting(1, plan).wrong)
 
 
 def test_checker_knows_renewals():
