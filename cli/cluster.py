@@ -179,7 +179,8 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     from dynamo_ray.cluster.directory import check_start, encryption_in, redis_port_in
 
     arguments = arguments.plain()
-    charter, how, since = check_start(folder, name, arguments), "starts again, from its data in", "created with "
+    charter = check_start(folder, name, arguments)
+    how, since = "starts again, from its data in", "created with "
     if charter is None:
         charter, how, since = arguments.charter(name), "new, its data in", ""
     settings, count = charter.settings, len(charter.members)
