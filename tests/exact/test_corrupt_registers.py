@@ -100,3 +100,62 @@ def test_corrupt_floor_is_not_stored(kind, monkeypatch) -> None:
     stage.go(6000)
     stored = [one for node in stage.nodes for one in node.owner.registers.maps[0].values()]
     assert damaged and not any(b"jun" in one for one in stored)
+
+
+def shortened(column: list[bytes]) -> list[bytes]:
+    return [one[:5] for one in column]
+
+
+def lengthened(column: list[bytes]) -> list[bytes]:
+    return [one and one + b"junkjunk" * 2 for one in column]
+
+
+def emptied(column: list[bytes]) -> list[bytes]:
+    return []
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "change"),
+    [
+        (Voted, "promised", shortened),
+        (Voted, "promised", lengthened),
+        (Voted, "accepted", emptied),
+        (Vote, "following", lengthened),
+        (Ballots, "ballots", emptied),
+    ],
+)
+def test_corrupt_ballot_is_not_stored_and_raises_nothing(kind, name, change, monkeypatch) -> None:
+    def damage(source, target, message) -> bool:
+        if isinstance(message, kind) and any(column := getattr(message, name)):
+            column[:] = change(column)
+            damaged.append(message)
+        return False
+
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 1000)
+    stage, damaged = Stage(), []
+    stage.put(1, b"value")
+    stage.only(0, 1)
+    stage.holds = damage
+    stage.do(0, Kind.DELETE)
+    stage.put(0, b"other")
+    stage.do(0, Kind.DELETE)
+    stage.go(6000)
+    stored = [one for node in stage.nodes for one in node.owner.registers.maps[0].values()]
+    assert damaged and not any(b"junk" in one for one in stored)
+
+
+def test_vote_with_a_truncated_ballot_does_not_hide_the_latest_value() -> None:
+    def cut(source, target, message) -> bool:
+        if isinstance(message, Voted):
+            message.accepted[:] = shortened(message.accepted)
+        return False
+
+    stage = Stage()
+    stage.put(0, b"old")
+    stage.only(1, 2)
+    stage.put(1, b"new")
+    stage.only(0, 1)
+    stage.holds = cut
+    assert isinstance(stage.get(0), NoResult)
+    stage.release()
+    assert stage.get(0) == b"new"

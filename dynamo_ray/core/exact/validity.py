@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
@@ -19,22 +19,22 @@ CORRUPT = Refused(
     " `dynamo-ray data verify`",
 )
 _FLOOR_HEAD_BYTES = len(Floor(version=1).to_bytes())  # the part before the promised ballot
+_BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the lines
 
 
 def is_valid_request(request: object) -> bool:
-    """Return whether the contents or the floor that an owner is asked to store are intact."""
+    """Return whether what an owner is asked to store is intact."""
     if isinstance(request, Vote):
-        return all(one is None or _is_valid_content(one) for one in request.contents)
+        has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
+        return has_contents and all(map(_is_valid_ballot, request.following, request.lines))
     return not isinstance(request, SetCutoff) or _is_valid_floor(request.floor, request.lines)
 
 
 def is_valid_reply(request: Any, reply: object) -> bool:
-    """Return whether the contents and floors in an owner's reply are intact. They may be stored."""
+    """Return whether an owner's reply is intact. What the node stores next depends on it."""
     if isinstance(reply, Voted):
-        rows = zip(reply.accepted, reply.contents, strict=False)
-        has_contents = all(one is None or _fits(accepted, one) for accepted, one in rows)
-        return has_contents and all(map(_is_valid_floor, reply.floors, request.lines))
-    return not isinstance(reply, Ballots) or _is_valid_floor(reply.floor, request.lines)
+        return _is_valid_voted(reply, request.lines)
+    return not isinstance(reply, Ballots) or _is_valid_listing(reply, request.lines)
 
 
 def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
@@ -44,6 +44,27 @@ def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
         return is_intact and (not memory or _is_valid_meta(memory))
     except struct.error:
         return False
+
+
+def _is_valid_voted(reply: Voted, lines: Sequence[bytes]) -> bool:
+    columns = reply.done, reply.lines, reply.promised, reply.accepted, reply.contents
+    if {*map(len, (*columns, reply.ages_ms, reply.floors))} != {len(lines)}:
+        return False
+    rows = zip(reply.accepted, reply.contents, strict=True)
+    return (
+        all(one is None or _fits(accepted, one) for accepted, one in rows)
+        and all(map(_is_valid_ballot, reply.promised, lines))
+        and all(map(_is_valid_ballot, reply.accepted, lines))
+        and all(map(_is_valid_floor, reply.floors, lines))
+    )
+
+
+def _is_valid_listing(page: Ballots, lines: bytes) -> bool:
+    # The next page starts after this one's last key, so only the last page may be empty.
+    if len(page.keys) != len(page.ballots) or not (page.keys or page.last):
+        return False
+    has_ballots = all(_is_valid_ballot(one, lines) for one in page.ballots)
+    return has_ballots and _is_valid_floor(page.floor, lines)
 
 
 def _is_valid_content(content: bytes) -> bool:
@@ -66,16 +87,19 @@ def _fits(accepted: bytes, content: bytes) -> bool:
     return _is_valid_content(content) if accepted else not content
 
 
+def _is_valid_ballot(ballot: bytes, lines: bytes) -> bool:
+    return not ballot or len(ballot) == len(lines) + _BALLOT_TAIL_BYTES
+
+
 def _is_valid_floor(floor: bytes, lines: bytes) -> bool:
     if not floor:
         return True
-    ballot_bytes = len(floor) - _FLOOR_HEAD_BYTES
-    return ballot_bytes in (0, len(make_ballot(lines, 0, MAX_NODE_ID)))
+    return len(floor) >= _FLOOR_HEAD_BYTES and _is_valid_ballot(floor[_FLOOR_HEAD_BYTES:], lines)
 
 
 def _is_valid_meta(memory: bytes) -> bool:
     meta = decode_meta(memory)
     has_lines = bool(meta.lines) and not len(meta.lines) % LINE_BYTES
-    if len(meta.cutoff) not in (0, len(make_ballot(meta.lines, 0, MAX_NODE_ID))):
+    if not _is_valid_ballot(meta.cutoff, meta.lines):
         return False
     return has_lines and len(meta.held) in (0, SLOT.size + LINE_BYTES) and meta.to_bytes() == memory
