@@ -22,6 +22,7 @@ from dynamo_ray import (
 )
 from dynamo_ray.client import bounds, first_seen
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.core.first_seen.keys import SEAL
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.claims import ClientClaim
 from dynamo_ray.core.messages.exact import End, ExactDone
@@ -207,6 +208,26 @@ def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatc
             await exact.first_seen(["a"])
         monkeypatch.undo()
         assert await (await cluster.connect()).exact.first_seen(["a"]) == [True]
+
+    on_cluster(tmp_path, scenario)
+
+
+def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, monkeypatch):
+    def refuse_first_seal(server, refused):
+        def ask(message, expires, answer):
+            if message.values[0] is None or not message.keys[0].endswith(SEAL) or refused:
+                server.ask(message, expires, answer)
+            else:
+                refused.append(Failure(0, Code.NO_MEMORY, 2, 0))
+                answer(ExactDone([End.DONE], [0], [None], [0], 0, refused))
+
+        monkeypatch.setattr(server.claims, "_ask", ask)
+
+    async def scenario(cluster, exact):
+        refused = []
+        for server in cluster.coordinators.values():
+            refuse_first_seal(server, refused)
+        assert await exact.first_seen(["a"]) == [True] and refused
 
     on_cluster(tmp_path, scenario)
 

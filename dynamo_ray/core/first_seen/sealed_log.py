@@ -17,7 +17,7 @@ from dynamo_ray.core.first_seen.log import DAMAGED, MAX_PAGE, Append, Read, Seen
 from dynamo_ray.core.first_seen.seals import Seal, chained, decode_seal, empty_seal, encode_seal
 from dynamo_ray.core.first_seen.segments import Claim
 from dynamo_ray.core.messages.claims import Claimed
-from dynamo_ray.core.messages.messages import Refused, Reply
+from dynamo_ray.core.messages.messages import Code, Refused, Reply
 from dynamo_ray.core.values import value
 
 
@@ -193,5 +193,8 @@ class SealedLog:
         return ready
 
     def _refuse_held(self, refusal: Refused) -> list[Reply]:
+        # These claims are stored, but NO_MEMORY would tell their callers that nothing was applied.
+        if refusal.code == Code.NO_MEMORY:
+            refusal = Refused(Code.UNKNOWN, refusal.text)
         held, self._held = self._held, deque()
         return [Reply(one.waiter.to, refusal) for one in held]
