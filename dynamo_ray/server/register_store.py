@@ -79,6 +79,7 @@ class RegisterStore:
         """The {key: register} map of each partition. The key `META_KEY` holds its metadata."""
         self.hints = Hints(0)
         self.is_new = not has_begun
+        self._lacks_marker = has_begun and not has_voted(home)
         self.doubted = frozenset() if self.is_new else found.doubted
         """The partitions for which this node may have lost votes, for example to disk damage."""
         mark_doubted(self.maps, self.doubted)
@@ -215,6 +216,7 @@ class RegisterStore:
             )
         try:
             self._renew()
+            self._restore_marker()
             self._store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
             began = runtime.monotonic()
             self._store.sync()
@@ -247,6 +249,16 @@ class RegisterStore:
             end_process(error)
         except StorageError as error:
             _log.error("exact keys are read-only until the log can be written again: %s", error)
+
+    def _restore_marker(self) -> None:
+        # Without the copy of VOTED outside exact/, a node that lost that folder would count as new.
+        if not self._lacks_marker:
+            return
+        try:
+            mark_voted(self._home)
+        except WriteFailedError as error:
+            raise AppendFailedError(True, str(error)) from error
+        self._lacks_marker = False
 
     def _end_doubt(self, batch: list[PersistVotes]) -> None:
         doubted = self._store.doubted

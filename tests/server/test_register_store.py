@@ -439,6 +439,31 @@ def test_removed_voted_file_is_written_again(home: Home) -> None:
     run(story())
 
 
+def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
+    home: Home, disk: type[Watched]
+) -> None:
+    async def story() -> None:
+        store = home.start()
+        await home.begin(store)
+        await store.close()
+        (home.folder / "VOTED").unlink()  # as if the disk had filled up between the two copies
+        disk.is_full = True
+        store = open_registers(str(home.folder), home.charter, home.member)
+        store.on_synced, store.on_failed = home.on_synced, home.failures.append
+        home.put(store, key=b"\0lost")
+        await until(lambda: home.failures == [True])
+        disk.is_full = False
+        home.put(store, key=b"\0vote")
+        await home.all_synced()
+        await store.close()
+        _remove_folder(home)
+        store = home.start()
+        assert not store.is_new and store.doubted == EVERY
+        await store.close()
+
+    run(story())
+
+
 def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_path: Path) -> None:
     shutil.copytree(FORMAT1, tmp_path / "data")
     founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
