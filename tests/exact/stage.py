@@ -33,13 +33,13 @@ class Stage(World):
     is_quiet = False
     """No member tells another what it knows of all."""
 
-    def __init__(self, n: int = 3) -> None:
+    def __init__(self, n: int = 3, partitions: int = 1) -> None:
         super().__init__(1, n, tells=True, faults=0)
         self.events, self.story = [], []
         self.loss, self.slow, self.disk_ms, self.patience = 0, 0, 0.1, 10_000
         self.talks = 1
         self.checks_epochs, self.keys, self.history = False, [b"k"], {b"k": []}
-        self.founded = founded(n, 2, 1, 10_000)
+        self.founded = founded(n, 2, partitions, 10_000)
         self.nodes: list[Node] = []
         self.clients: list[Any] = []
         self.caller = Caller(self)

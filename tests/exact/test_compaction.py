@@ -237,6 +237,29 @@ def test_clearing_a_cutoff_is_tried_less_and_less(stage, monkeypatch) -> None:
     assert 2 < len(begun) < 2 * 20
 
 
+def test_cutoffs_are_cleared_one_at_a_time(monkeypatch) -> None:
+    """Clearing rewrites most keys, so several at once would delay the clients' operations."""
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", RETENTION_MS)
+    stage = Stage(partitions=4)
+    node, running = stage.nodes[0], []
+    stage.go(500)
+    stage.only(0, 1)
+    for partition in range(4):
+        away = frozenset({stage.nodes[2].node})
+        node.do(node.owner._route_local(node.owner.compactor.begin(partition, away)))
+    stage.go(50)
+    assert len(node.owner.acceptor.cutoffs) == 4
+
+    def counted(begin, compactor, *args):
+        running.append(len(compactor._running))
+        return begin(compactor, *args)
+
+    around(monkeypatch, Compactor, "begin", counted)
+    stage.only()
+    stage.go(LONG_MS)
+    assert cutoffs(stage) == [] and len(running) >= 4 and max(running) == 0
+
+
 def test_version_numbers_go_on_after_a_compaction(stage) -> None:
     compact_without_n2(stage)
     stage.only(1, 2)

@@ -32,7 +32,7 @@ from dynamo_ray.core.messages.exact import (
 )
 from dynamo_ray.core.messages.messages import Send
 
-REPAIR_KEYS, FORGET_KEYS = 256, 1024  # in one request
+REPAIR_KEYS, FORGET_KEYS = 128, 1024  # in one request
 MAX_REPAIR_FAILURES = 3  # in a row; a client's write to the same key makes a repair fail
 
 

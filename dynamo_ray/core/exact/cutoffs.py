@@ -57,6 +57,10 @@ class Compactor:
         self._running.clear()
 
     @property
+    def is_idle(self) -> bool:
+        return not self._running
+
+    @property
     def is_busy(self) -> bool:
         return len(self._running) >= MAX_COMPACTIONS
 

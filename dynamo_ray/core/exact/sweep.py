@@ -70,6 +70,7 @@ class ExactSweeper:
         self._compactions: dict[int, tuple[int, int]] = {}
         """For each partition that needs a compaction, the end and length of the pause before it."""
         self._due: list[int] = []  # those whose pause has ended, the longest overdue last
+        self._to_clear: list[int] = []  # the same for those that only need their cutoff cleared
         self._survey_ms = 0
         self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
         """The partitions whose registers must still be indexed."""
@@ -141,19 +142,29 @@ class ExactSweeper:
             partitions = self._blocked().union(filter(self._is_recovered, self._acceptor.cutoffs))
             self._compactions = {one: before.get(one, first) for one in partitions}
             pauses = sorted(self._compactions.items(), key=itemgetter(1), reverse=True)
-            self._due = [one for one, (end_ms, _) in pauses if end_ms <= now_ms]
+            self._due, self._to_clear = [], []
+            for one in [one for one, (end_ms, _) in pauses if end_ms <= now_ms]:
+                may_wait = self._is_recovered(one) and not self._has_backlog(one)
+                (self._to_clear if may_wait else self._due).append(one)
         out: list[Any] = []
+        # Clearing a cutoff rewrites most of the partition's keys, and clients' operations would
+        # queue behind several such compactions.
+        while self._to_clear and self._compactor.is_idle:
+            out += self._begin_compaction(self._to_clear.pop(), least_ms)
         while self._due and not self._compactor.is_busy:
-            partition, away = self._due.pop(), self._unreachable
-            has_backlog = self._has_backlog(partition)
-            is_needed = has_backlog or self._is_recovered(partition)
-            if is_needed and self._compactor.may_begin(partition, away):
-                # A cutoff stays for as long as a reachable owner cannot vote, which may be days.
-                longer_ms = min(2 * self._compactions[partition][1], MAX_PAUSES * least_ms)
-                pause_ms = least_ms if has_backlog else longer_ms
-                self._compactions[partition] = now_ms + pause_ms, pause_ms
-                out += self._compactor.begin(partition, away)
+            out += self._begin_compaction(self._due.pop(), least_ms)
         return out
+
+    def _begin_compaction(self, partition: int, least_ms: int) -> list[Any]:
+        has_backlog = self._has_backlog(partition)
+        is_needed = has_backlog or self._is_recovered(partition)
+        if not is_needed or not self._compactor.may_begin(partition, self._unreachable):
+            return []
+        # A cutoff stays for as long as a reachable owner cannot vote, which may be days.
+        longer_ms = min(2 * self._compactions[partition][1], MAX_PAUSES * least_ms)
+        pause_ms = least_ms if has_backlog else longer_ms
+        self._compactions[partition] = self._now_ms + pause_ms, pause_ms
+        return self._compactor.begin(partition, self._unreachable)
 
     def _is_recovered(self, partition: int) -> bool:
         """True if the partition has a cutoff, although all its owners are reachable."""
