@@ -99,6 +99,7 @@ class Request:
         "_current",
         "_ends_at",
         "_on_answer",
+        "_original",
         "_patience_s",
         "_pool",
         "_timer",
@@ -124,6 +125,7 @@ class Request:
         """
         self._pool = pool
         self._on_answer = on_answer
+        self._original = message
         others = [one for one in pool.ordered() if one is not sent_to]
         self._attempts = Attempts(message, others if sent_to is None else [sent_to, *others])
         self._work = len(message.keys)
@@ -206,7 +208,7 @@ class Request:
                 f"cannot decode the coordinator's reply: {error} (check that the client and the "
                 "cluster run compatible releases)",
             )
-        self._perform(self._on_message(channel, message, request))
+        self._perform(self._on_message(channel, message, request or self._original))
 
     def _on_message(
         self, channel: Channel, message: Any, request: Any = None

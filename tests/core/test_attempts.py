@@ -145,6 +145,31 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
     assert attempts.on_reply(DONE) == [Answered(DONE)]
 
 
+@pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
+def test_first_attempt_that_succeeds_after_a_retry_was_sent_gets_its_mark(end: str) -> None:
+    """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
+    attempts, marked = Attempts(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
+    attempts.start()
+    attempts.on_silence("c1")
+    assert attempts.on_reply(DONE, PUT) == [Attempt("c1", PUT_AGAIN)]
+    out = {
+        "marked": lambda: attempts.on_reply(marked, PUT_AGAIN),
+        "refused": lambda: attempts.on_reply(BUSY, PUT_AGAIN) + attempts.on_reply(BUSY, PUT_AGAIN),
+        "lost": lambda: attempts.on_failure(True) + attempts.on_failure(True),
+        "silent": lambda: attempts.on_silence("c1"),
+        "late": attempts.on_deadline,
+    }[end]()
+    assert out == [Answered(marked if end == "marked" else DONE)]
+
+
+@pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
+def test_put_that_was_sent_once_or_has_its_mark_is_answered_at_once(pool, request_) -> None:
+    attempts = Attempts(PUT, pool)
+    attempts.start()
+    attempts.on_silence("c1")
+    assert attempts.on_reply(DONE, request_) == [Answered(DONE)]
+
+
 def test_newly_found_coordinator_is_tried_if_the_first_is_silent() -> None:
     attempts = Attempts(PUT, ["c1"])
     attempts.start()

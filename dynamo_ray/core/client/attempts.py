@@ -1,7 +1,9 @@
 """Client-side failover: sends a request to one coordinator after another until one answers.
 
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
-is tried in parallel. Resending a put is safe, because nodes recognise its put id.
+is tried in parallel. Resending a put is safe, because nodes recognise its put id. If the first
+attempt of a resent put succeeds after all, the put is sent to its coordinator once more, as a
+retry. That adds the mark that hides a late duplicate (rule one-event).
 
 Retries are limited, so that they do not multiply the load during an outage:
 
@@ -75,6 +77,7 @@ class Attempts:
         self._busy = 0
         self._refusal: Refused | None = None
         self._partial: Any = None
+        self._unmarked: PutDone | None = None  # the first attempt's success, kept as a fallback
         self.answered = False
 
     def start(self) -> list[Attempt | Answered]:
@@ -84,6 +87,12 @@ class Attempts:
         if self.answered:
             return []
         self._pending -= 1
+        if self._unmarked is not None:
+            return self._answer(reply) if _is_stored(reply) else self._on_mark_failed()
+        if _is_stored(reply) and self._lacks_mark(request):
+            self._unmarked = reply
+            self._pending += 1
+            return [Attempt(self._silent[0], self._message)]
         if isinstance(self._message, ClientExact):
             if is_unsupported(self._message, reply):
                 reply = too_old_for(self._message.kinds)
@@ -111,6 +120,8 @@ class Attempts:
         if self.answered:
             return []
         self._pending -= 1
+        if self._unmarked is not None:
+            return self._on_mark_failed()
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied)
         if maybe_applied:
@@ -125,6 +136,8 @@ class Attempts:
         """
         if self.answered:
             return []
+        if self._unmarked is not None:
+            return self._answer(self._unmarked)
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied=True)
         self._silent.append(silent)
@@ -143,11 +156,23 @@ class Attempts:
         """
         if self.answered:
             return []
+        if self._unmarked is not None:
+            return self._answer(self._unmarked)
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied=True)
         if self._partial is not None:
             return self._answer(self._partial)
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
+
+    def _lacks_mark(self, request: ClientPut | None) -> bool:
+        """True if `request` is the first attempt of a put that has also been sent as a retry."""
+        if request is None or request.options.again:
+            return False
+        is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]
+        return is_resent and self._message.options.again
+
+    def _on_mark_failed(self) -> list[Attempt | Answered]:
+        return [] if self._pending else self._answer(self._unmarked)
 
     def _mark_maybe_applied(self) -> None:
         self._maybe_applied = True
@@ -299,6 +324,10 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
     if not open_ends:
         return reply
     return replace(reply, failures=tuple(sorted([*reply.failures, *open_ends])))
+
+
+def _is_stored(reply: Any) -> bool:
+    return isinstance(reply, PutDone) and not reply.failures
 
 
 def is_final(reply: Any) -> bool:
