@@ -154,12 +154,22 @@ def test_first_attempt_that_succeeds_after_a_retry_was_sent_gets_its_mark(end: s
     assert attempts.on_reply(DONE, PUT) == [Attempt("c1", PUT_AGAIN)]
     out = {
         "marked": lambda: attempts.on_reply(marked, PUT_AGAIN),
-        "refused": lambda: attempts.on_reply(BUSY, PUT_AGAIN) + attempts.on_reply(BUSY, PUT_AGAIN),
-        "lost": lambda: attempts.on_failure(True) + attempts.on_failure(True),
+        "refused": lambda: attempts.on_reply(BUSY, PUT_AGAIN),
+        "lost": lambda: attempts.on_failure(True),
         "silent": lambda: attempts.on_silence("c1"),
         "late": attempts.on_deadline,
     }[end]()
     assert out == [Answered(marked if end == "marked" else DONE)]
+
+
+def test_stored_puts_get_their_marks_although_their_batch_has_an_invalid_key() -> None:
+    failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
+    attempts, marked = Attempts(THREE, ["c1", "c2"]), PutDone([None, b"L+", b"M+"], failures)
+    attempts.start()
+    (retry,) = attempts.on_silence("c1")
+    first = PutDone([None, b"L", b"M"], failures)
+    assert attempts.on_reply(first, THREE) == [Attempt("c1", retry.message)]
+    assert attempts.on_reply(marked, retry.message) == [Answered(marked)]
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])

@@ -88,7 +88,8 @@ class Attempts:
             return []
         self._pending -= 1
         if self._unmarked is not None:
-            return self._answer(reply) if _is_stored(reply) else self._on_mark_failed()
+            is_as_good = _is_stored(reply) and len(reply.failures) <= len(self._unmarked.failures)
+            return self._answer(reply if is_as_good else self._unmarked)
         if _is_stored(reply) and self._lacks_mark(request):
             self._unmarked = reply
             self._pending += 1
@@ -121,7 +122,7 @@ class Attempts:
             return []
         self._pending -= 1
         if self._unmarked is not None:
-            return self._on_mark_failed()
+            return self._answer(self._unmarked)
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied)
         if maybe_applied:
@@ -170,9 +171,6 @@ class Attempts:
             return False
         is_resent = bool(self._silent) and self._tried[-1] != self._silent[0]
         return is_resent and self._message.options.again
-
-    def _on_mark_failed(self) -> list[Attempt | Answered]:
-        return [] if self._pending else self._answer(self._unmarked)
 
     def _mark_maybe_applied(self) -> None:
         self._maybe_applied = True
@@ -327,7 +325,8 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
 
 
 def _is_stored(reply: Any) -> bool:
-    return isinstance(reply, PutDone) and not reply.failures
+    """True if `reply` reports stored puts, and no failure that another attempt could avoid."""
+    return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
 
 
 def is_final(reply: Any) -> bool:
