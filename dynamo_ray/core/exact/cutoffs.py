@@ -56,9 +56,8 @@ class Compactor:
         self._ring = ring
         self._running.clear()
 
-    @property
-    def is_idle(self) -> bool:
-        return not self._running
+    def is_running(self, partition: int | None) -> bool:
+        return partition in self._running
 
     @property
     def is_busy(self) -> bool:

@@ -71,6 +71,7 @@ class ExactSweeper:
         """For each partition that needs a compaction, the end and length of the pause before it."""
         self._due: list[int] = []  # those whose pause has ended, the longest overdue last
         self._to_clear: list[int] = []  # the same for those that only need their cutoff cleared
+        self._clearing: int | None = None  # the last one that was taken from there
         self._survey_ms = 0
         self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
         """The partitions whose registers must still be indexed."""
@@ -149,8 +150,9 @@ class ExactSweeper:
         out: list[Any] = []
         # Clearing a cutoff rewrites most of the partition's keys, and clients' operations would
         # queue behind several such compactions.
-        while self._to_clear and self._compactor.is_idle:
-            out += self._begin_compaction(self._to_clear.pop(), least_ms)
+        while self._to_clear and not self._compactor.is_running(self._clearing):
+            self._clearing = self._to_clear.pop()
+            out += self._begin_compaction(self._clearing, least_ms)
         while self._due and not self._compactor.is_busy:
             out += self._begin_compaction(self._due.pop(), least_ms)
         return out
