@@ -86,6 +86,13 @@ def test_subtask_and_async_actor_are_warned_but_a_task_of_the_driver_is_not(clus
     await_output(capfd, "a task submitted this task")
 
 
+@pytest.fixture(autouse=True)
+def forget_earlier_output():
+    """Keep Ray from holding a line back because the test before has shown the same one."""
+    ray._private.ray_logging.stdout_deduplicator.flush()
+    ray._private.ray_logging.stderr_deduplicator.flush()
+
+
 def await_output(capfd, text):
     shown, gives_up_at = "", time.monotonic() + 60
     while text not in shown:  # although workers' logs are not shown here

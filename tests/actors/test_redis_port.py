@@ -6,6 +6,9 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
 
 import pytest
 import redis
@@ -51,9 +54,16 @@ def is_closed(port: int) -> bool:
         return one.connect_ex(("127.0.0.1", port)) != 0
 
 
+def free_ports() -> Iterator[int]:
+    """Yield free ports below the range from which Ray's processes get theirs."""
+    for port in range(24_000, 25_000):
+        with suppress(OSError):
+            socket.create_server(("127.0.0.1", port)).close()
+            yield port
+
+
 def test_redis_port_follows_its_setting_through_kills_and_restarts(ray_here, tmp_path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
-        port, other = a.getsockname()[1], b.getsockname()[1]
+    port, other = islice(free_ports(), 2)
     options = {"nodes": 1, "partitions": 8, "data_dir": tmp_path / "data"}
     with dynamo_ray.start("cache", redis_port=port, **options) as cluster:
         url = cluster.redis_url()
