@@ -20,7 +20,7 @@ python ?= python3.13
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linter, mypy and all but the slow tests (about 18 minutes)'
+	@echo 'make test          run the linter, mypy and all but the slow tests (about 25 minutes)'
 	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
