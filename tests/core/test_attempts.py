@@ -172,6 +172,16 @@ def test_stored_puts_get_their_marks_although_their_batch_has_an_invalid_key() -
     assert attempts.on_reply(marked, retry.message) == [Answered(marked)]
 
 
+def test_stored_put_is_not_reported_as_failed_because_its_repetition_was_refused() -> None:
+    first = PutDone([None, b"L", b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
+    second = PutDone([b"K+", None, b"M+"], (Failure(1, Code.INVALID_CONTEXT, 0, 0),))
+    attempts = Attempts(THREE, ["c1", "c2"])
+    attempts.start()
+    (retry,) = attempts.on_silence("c1")
+    attempts.on_reply(first, THREE)
+    assert attempts.on_reply(second, retry.message) == [Answered(first)]
+
+
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
 def test_put_that_was_sent_once_or_has_its_mark_is_answered_at_once(pool, request_) -> None:
     attempts = Attempts(PUT, pool)

@@ -88,7 +88,7 @@ class Attempts:
             return []
         self._pending -= 1
         if self._unmarked is not None:
-            is_as_good = _is_stored(reply) and len(reply.failures) <= len(self._unmarked.failures)
+            is_as_good = _is_stored(reply) and _failed_rows(reply) <= _failed_rows(self._unmarked)
             return self._answer(reply if is_as_good else self._unmarked)
         if _is_stored(reply) and self._lacks_mark(request):
             self._unmarked = reply
@@ -327,6 +327,10 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
 def _is_stored(reply: Any) -> bool:
     """True if `reply` reports stored puts, and no failure that another attempt could avoid."""
     return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
+
+
+def _failed_rows(reply: PutDone) -> set[int]:
+    return {failure.index for failure in reply.failures}
 
 
 def is_final(reply: Any) -> bool:
