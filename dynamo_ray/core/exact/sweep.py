@@ -70,8 +70,8 @@ class ExactSweeper:
         self._compactions: dict[int, tuple[int, int]] = {}
         """For each partition that needs a compaction, the end and length of the pause before it."""
         self._due: list[int] = []  # those whose pause has ended, the longest overdue last
-        self._to_clear: list[int] = []  # the same for those that only need their cutoff cleared
-        self._clearing: int | None = None  # the last one that was taken from there
+        self._to_clear: list[int] = []  # due partitions that only need their cutoff cleared
+        self._clearing: int | None = None  # the partition last taken from `_to_clear`
         self._survey_ms = 0
         self._unseen = {p for p in range(ring.partitions) if me in ring.owners(p)}
         """The partitions whose registers must still be indexed."""
