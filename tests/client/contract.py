@@ -587,15 +587,16 @@ async def unknown_options_are_refused(make: Maker) -> None:
 
 @clause
 async def put_with_tiny_timeout_succeeds_or_raises_suitable_error(make: Maker) -> None:
-    client, key = await make(), fresh()
+    client = await make()
     for _ in range(5):
+        key = fresh()
         (end,) = await asyncio.gather(
             client.put(key, b"x", timeout_s=0.000_1), return_exceptions=True
         )
         if isinstance(end, TimeoutError):
             assert isinstance(end, dynamo_ray.OperationTimeoutError)
             assert end.retryable and end.required == 2
-            assert end.maybe_applied or "not begin" in str(end) or "be asked" in str(end)
+            assert end.maybe_applied or not (await client.get(key, r=3)).found
         else:
             busy = dynamo_ray.UnavailableError | dynamo_ray.OverloadedError
             assert isinstance(end, busy | dynamo_ray.Written)
