@@ -335,8 +335,16 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
 
 
 async def open_coordinator(
-    charter: Charter, secrets: list[bytes], name: str, host: str, view: View, port: int = 0
+    charter: Charter,
+    secrets: list[bytes],
+    name: str,
+    host: str,
+    view: View,
+    port: int = 0,
+    zone: str = "",
+    machine: str = "",
 ) -> CoordinatorServer:
+    """Start a coordinator. `zone` and `machine` tell clients which storage nodes are beside it."""
     me, incarnation = (
         runtime.random_bytes(8),
         wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),
@@ -347,5 +355,6 @@ async def open_coordinator(
     # has already minted would be minted a second time elsewhere.
     await server.wait_for_nodes(charter.settings.times.suspect_s)
     host, port = await server.open(host, port, identity)
-    server.join(MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port))
+    record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)
+    server.join(replace(record, zone=zone, machine=machine))
     return server
