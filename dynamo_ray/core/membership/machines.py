@@ -21,6 +21,9 @@ MACHINE, ZONE, ADDRESS = "dynamo-ray/machine", "dynamo-ray/zone", "dynamo-ray/ad
 RAY_ZONE = "ray.io/availability-zone"
 CORES = "cores"
 PARTITIONS_PER_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
+# The number of partitions is fixed, so a cluster on several machines starts with enough to grow.
+ROOM_TO_GROW = 1024
+MAX_FAST_PARTITIONS = 16_384  # above this, the log is encoded in Python (native/records.c)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -104,12 +107,13 @@ def local_node_count(cores: int, copies: int, requested: int | str) -> int:
     return max(cores, copies) if requested == CORES else int(requested)
 
 
-def partitions_for(nodes: int, minimum: int) -> int:
+def partitions_for(nodes: int, minimum: int, machines: int = 1) -> int:
     """Return the number of partitions for a new cluster of `nodes` nodes, at least `minimum`.
 
-    The target is 8 per node, rounded up to a power of two.
+    The target is 8 per node, rounded up to a power of two, and 1,024 or more on several machines.
     """
-    return max(minimum, 1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length())
+    wanted = min(1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length(), MAX_FAST_PARTITIONS)
+    return max(minimum, wanted, ROOM_TO_GROW if machines > 1 else 0)
 
 
 def least_loaded(

@@ -10,10 +10,12 @@ name overrides that record by publishing a newer one.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.values import value
 
 MIN_POOL, MAX_POOL = 2, 64
@@ -49,6 +51,24 @@ def pool_size(nodes: int) -> int:
     # An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
     # together (benchmarks/scaling.py).
     return min(max(MIN_POOL, nodes // 2), MAX_POOL)
+
+
+def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict[str, str]:
+    """Return {coordinator: its machine, or "" for any} for a cluster with these storage nodes.
+
+    On several machines, each node has a coordinator beside it. A single machine has two, or
+    `pool_size` if the cluster was created with `nodes_per_machine`.
+    """
+    if len({node.machine for node in nodes}) < 2:
+        count = pool_size(len(nodes)) if nodes_per_machine else MIN_POOL
+        return dict.fromkeys(pool_names(count), "")
+    homes = {coordinator_of(node.name): node.machine for node in nodes}
+    return {name: homes[name] for name in sorted(homes, key=_by_number)}
+
+
+def coordinator_of(node: str) -> str:
+    """Return the name of the coordinator beside a node: c7 for n7, and c-NAME for other names."""
+    return f"c{node[1:]}" if re.fullmatch("n[1-9][0-9]*", node) else f"c-{node}"
 
 
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
