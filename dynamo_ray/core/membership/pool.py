@@ -10,7 +10,6 @@ name overrides that record by publishing a newer one.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
@@ -68,7 +67,8 @@ def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict
 
 def coordinator_of(node: str) -> str:
     """Return the name of the coordinator beside a node: c7 for n7, and c-NAME for other names."""
-    return f"c{node[1:]}" if re.fullmatch("n[1-9][0-9]*", node) else f"c-{node}"
+    is_numbered = node[:1] == "n" and node[1:].isdecimal() and node != "n0"  # upgrades use c0
+    return f"c{node[1:]}" if is_numbered else f"c-{node}"
 
 
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
