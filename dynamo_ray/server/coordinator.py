@@ -282,8 +282,8 @@ class CoordinatorServer(Member):
             self.ordinary.on_tick(math.inf)
         self.exact.on_tick(math.inf)
 
-    def status(self) -> dict[str, Any]:
-        known = super().status()
+    def summary(self) -> dict[str, Any]:
+        known = super().summary()
         known["pid"] = runtime.process_id()
         known["lane"] = "Python" if self._fast_path is None else "native"
         known["requests"] = self.requests

@@ -113,6 +113,5 @@ class EffectRunner:
 
     def _wake(self) -> None:
         self._wakes_at, self._timer = math.inf, None
-        now, silence_of = runtime.monotonic(), self._server.detector.silence_of
-        effects = self.machine.on_wake(now, wall_ms(), lambda node: silence_of(node, now).silence_s)
-        self.perform(effects)
+        now, silence_s = runtime.monotonic(), self._server.detector.silence_s
+        self.perform(self.machine.on_wake(now, wall_ms(), lambda node: silence_s(node, now)))

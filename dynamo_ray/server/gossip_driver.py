@@ -19,6 +19,7 @@ from dynamo_ray.wire.peers import Peer
 
 EVERY_S = 1.0
 TIMEOUT_S = 5.0
+MAX_FIRST_EXCHANGES = 8  # in flight, with nodes that have just been connected
 UNREADABLE = Refused(
     Code.BAD_REQUEST, "the gossip message does not contain a valid membership view"
 )
@@ -50,6 +51,31 @@ class GossipDriver:
         self._learn = learn
         self._on_gossip_done = on_gossip_done
         self._next_s = 0.0
+        self._queued: dict[bytes, None] = {}  # connected nodes that await their first exchange
+        self._exchanging: set[bytes] = set()
+
+    @property
+    def digests(self) -> bytes:
+        return self._machine.digests.digests
+
+    def on_connected(self, node: bytes) -> None:
+        """Exchange views with a node that has just been connected, as soon as it is its turn."""
+        # If a starting member asked all nodes at once, each would send it the same missing entries.
+        self._queued[node] = None
+        self._exchange_queued()
+
+    def _exchange_queued(self) -> None:
+        while self._queued and len(self._exchanging) < MAX_FIRST_EXCHANGES:
+            node = next(iter(self._queued))
+            del self._queued[node]
+            if node in self._peers and self._peers[node].connected:
+                self._exchanging.add(node)
+                self.exchange(node)
+
+    def _on_exchanged(self, node: bytes, view: View | None) -> None:
+        self._exchanging.discard(node)
+        self._on_gossip_done(node, view)
+        self._exchange_queued()
 
     def on_view(self, view: View) -> None:
         self._view = view
@@ -74,24 +100,24 @@ class GossipDriver:
         shown = self._view
 
         def on_failure() -> None:
-            self._on_gossip_done(node, None)
+            self._on_exchanged(node, None)
 
         def on_entries(kind: int, fields: list[Any]) -> None:
             known = _parse_entries(fields) if kind == KNOWN else None
             if known is None:
                 return on_failure()
-            self._learn(known.view)
+            if known.buckets:
+                self._learn(known.view)
             missing = self._machine.on_entries(known)
             if missing is None:
-                self._on_gossip_done(node, shown)
+                self._on_exchanged(node, shown)
             else:
                 self._call(node, NEWS, (missing.view.to_rows(),), on_heard, on_failure)
 
         def on_heard(kind: int, fields: list[Any]) -> None:
-            self._on_gossip_done(node, shown if kind == HEARD else None)
+            self._on_exchanged(node, shown if kind == HEARD else None)
 
-        fields = (self._machine.digests.digests,)
-        self._call(node, DIGESTS, fields, on_entries, on_failure)
+        self._call(node, DIGESTS, (self.digests,), on_entries, on_failure)
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if connection.role != PEER:

@@ -1,8 +1,8 @@
 """Finds out which storage node opened each incoming connection, to avoid redundant pings.
 
 Two storage nodes have two connections, one opened by each, but only one of the nodes needs to send
-pings. The handshake does not identify the connecting member, so this node requests that member's
-status to learn its address.
+pings. The handshake does not identify the connecting member, so this node asks that member for
+its address.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.detector import is_pinger
 from dynamo_ray.core.membership.membership import NODE_ROLE
-from dynamo_ray.core.messages.kinds import STATUS, STATUSED
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_ADDRESS, STATUSED
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Peer
@@ -25,24 +25,30 @@ class IncomingConnections:
         self._me = me
         self._peers = peers
         self._unknown: dict[str, Connection] = {}  # by address, until the view contains the node
+        self._nodes: dict[str, bytes] = {}  # by address
 
     def on_open(self, connection: Connection) -> None:
         def on_reply(kind: int, fields: list[Any]) -> None:
             address = _node_at(fields) if kind == STATUSED else ""
             if address:
                 self._unknown[address] = connection
-                self.on_view()
+                self._match(address)
 
-        connection.call(STATUS, (), on_reply, ignore)
+        connection.call(STATUS, (STATUS_ADDRESS,), on_reply, ignore)
 
     def on_view(self) -> None:
-        if not self._unknown:
-            return
-        for node, peer in self._peers.items():
-            host, port = peer.address
-            connection = self._unknown.pop(f"{host}:{port}", None)
-            if connection is not None and not is_pinger(self._me, node):
-                peer.delegate_pings(connection)
+        self._nodes = {}
+        for address in tuple(self._unknown):
+            self._match(address)
+
+    def _match(self, address: str) -> None:
+        if not self._nodes:
+            self._nodes = {"{}:{}".format(*one.address): node for node, one in self._peers.items()}
+        node = self._nodes.get(address, b"")
+        if node in self._peers:
+            connection = self._unknown.pop(address)
+            if not is_pinger(self._me, node):
+                self._peers[node].delegate_pings(connection)
 
 
 def _node_at(fields: list[Any]) -> str:

@@ -18,7 +18,7 @@ from typing import Any
 from dynamo_ray import runtime
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
-from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.encoding import to_fields
@@ -27,6 +27,8 @@ from dynamo_ray.core.messages.kinds import (
     LOCATED,
     NEWS,
     STATUS,
+    STATUS_ADDRESS,
+    STATUS_SUMMARY,
     STATUSED,
     VIEW,
     VIEWED,
@@ -39,6 +41,7 @@ from dynamo_ray.core.release import VERSION
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice
+from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.encryption import ENVIRONMENT, remember
 from dynamo_ray.wire.errors import FrameError
@@ -70,7 +73,7 @@ def wall_ms() -> int:
 class Member:
     def __init__(self, charter: Charter, secrets: list[bytes], me: bytes, view: View) -> None:
         self.charter = charter
-        self._charter_json = json.dumps(charter.to_dict())  # clients request it often
+        self._view_replies = ViewReplies(charter)
         self.settings = charter.settings
         self.placement = placed(charter, view)
         self.me = me
@@ -78,6 +81,7 @@ class Member:
         times, limits = self.settings.times, self.settings.limits
         self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
+        self._followed: object = None  # the membership records from which `peers` was made
         self.listener: Listener | None = None
         self.longest_stall_s = 0.0
         self.started_at = runtime.wall_s()
@@ -140,16 +144,22 @@ class Member:
         """
 
     def status(self) -> dict[str, Any]:
-        now, suspected = runtime.monotonic(), self.detector.suspected
-        heard = {node: self.detector.silence_of(node, now) for node in self.peers}
+        """Return the summary, and what this member has heard from each node."""
+        now, silence_of = runtime.monotonic(), self.detector.silence_of
         return {
-            "name": self.record.name if self.record else "",
-            "role": self.record.role if self.record else "",
-            "version": VERSION,
-            "address": f"{self.record.host}:{self.record.port}" if self.record else "",
-            "suspected": {self._name(n): round(heard[n].silence_s, 3) for n in sorted(suspected)},
-            "heard": {self._name(n): _rounded(silence) for n, silence in heard.items()},
+            **self.summary(),
+            "heard": {self._name(node): _rounded(silence_of(node, now)) for node in self.peers},
             "connected": sorted(self._name(n) for n, p in self.peers.items() if p.connected),
+        }
+
+    def summary(self) -> dict[str, Any]:
+        """Return the part of the status that does not grow with the number of healthy nodes."""
+        now, silence_s = runtime.monotonic(), self.detector.silence_s
+        suspected = sorted(self.detector.suspected)
+        return {
+            **self._address(),
+            "version": VERSION,
+            "suspected": {self._name(node): round(silence_s(node, now), 3) for node in suspected},
             "longest_hold_ms": round(self.longest_stall_s * 1000, 1),
             "uptime_s": round(runtime.wall_s() - self.started_at, 1),
             "epoch": self.ring.epoch.hex(),
@@ -157,6 +167,18 @@ class Member:
             "metrics": self.metrics(),
             "tls": {} if self.listener is None else self.listener.lock.status(),
         }
+
+    def _address(self) -> dict[str, Any]:
+        return {
+            "name": self.record.name if self.record else "",
+            "role": self.record.role if self.record else "",
+            "address": f"{self.record.host}:{self.record.port}" if self.record else "",
+        }
+
+    def _status_for(self, request: list[Any]) -> dict[str, Any]:
+        if STATUS_ADDRESS in request:
+            return self._address()
+        return self.summary() if STATUS_SUMMARY in request else self.status()
 
     def metrics(self) -> dict[str, Rows]:
         return self._process_metrics.metrics()
@@ -254,11 +276,12 @@ class Member:
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle an incoming request, by passing it to the handler for its message kind."""
         if kind == VIEW:
-            connection.reply(call, VIEWED, (self.view.to_rows(), self._charter_json))
+            reply = self._view_replies.reply(fields, self.view, self._gossip.digests)
+            connection.reply(call, VIEWED, reply)
         elif kind in (NEWS, DIGESTS):
             self._gossip.handle(connection, call, kind, fields)
         elif kind == STATUS:
-            connection.reply(call, STATUSED, (json.dumps(self.status()),))
+            connection.reply(call, STATUSED, (json.dumps(self._status_for(fields)),))
         elif kind == WHERE:
             self._reply_where(connection, call, fields)
         else:
@@ -276,13 +299,20 @@ class Member:
         return [one for one in here if one.role == PEER]
 
     def _name(self, node: bytes) -> str:
-        known = self.view.nodes().get(node)
+        known = self.view.records.get((NODE_ROLE, node))
         if known is not None:
             return known.name
         found = next((m.name for m in self.charter.members if m.node == node), None)
         return found or node.hex()
 
     def _follow_view(self, ring_changed: bool = False) -> None:
+        if self.view.records is not self._followed:
+            self._followed = self.view.records
+            self._follow_records()
+        self.on_view(ring_changed)
+        self._gossip.on_view(self.view)
+
+    def _follow_records(self) -> None:
         for node in self.peers.keys() & self.view.ends.keys():
             self.peers.pop(node).close()
         for node, record in self.view.nodes().items():
@@ -297,8 +327,6 @@ class Member:
         self.detector.watch(self.peers, runtime.monotonic())
         for peer in self.peers.values():
             peer.ping_every(self.detector.beat_s)
-        self.on_view(ring_changed)
-        self._gossip.on_view(self.view)
 
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
         hooks = Hooks(
@@ -320,7 +348,7 @@ class Member:
 
     def _on_up(self, node: bytes) -> None:
         self._on_heard(node, runtime.monotonic())
-        self.exchange(node)
+        self._gossip.on_connected(node)
 
     def _on_heard(self, node: bytes, at: float) -> None:
         if self.detector.on_heard(node, at):

@@ -506,10 +506,10 @@ class NodeServer(Member):
         down = {node for node, peer in self.peers.items() if not peer.connected}
         return self.detector.suspected | down
 
-    def status(self) -> dict[str, Any]:
+    def summary(self) -> dict[str, Any]:
         replica = self.node.replica
         return {
-            **super().status(),
+            **super().summary(),
             "state": self._state(),
             "pid": runtime.process_id(),
             "lane": "Python" if self.fast_path is None else "native",

@@ -31,30 +31,30 @@ def test_a_route_is_the_preference_list_cut_after_the_owners() -> None:
     for partition in range(ring.partitions):
         found = routes_of(ring, frozenset([A]))[ring.route_key(partition)]
         assert found.owners == ring.owners(partition)
-        assert found.owners + found.spares == ring.preference(partition)
+        assert found.owners + tuple(found.spares) == ring.preference(partition)
         assert found.suspected == {A}
 
 
 def test_suspected_nodes_stay_owners_but_are_not_healthy() -> None:
     assert suspecting(A, D).owners == (A, B, C)
     assert suspecting(A, D).healthy_owners == (B, C)
-    assert suspecting(A, D).healthy_spares == (E, F)
+    assert tuple(suspecting(A, D).healthy_spares) == (E, F)
 
 
 def test_owners_mint_first_in_their_order() -> None:
-    assert minters(ROUTE) == (A, B, C, D, E, F)
-    assert minters(ROUTE, strict=True) == (A, B, C)
+    assert tuple(minters(ROUTE)) == (A, B, C, D, E, F)
+    assert tuple(minters(ROUTE, strict=True)) == (A, B, C)
 
 
 def test_first_healthy_owner_mints_and_suspected_owners_are_last() -> None:
-    assert minters(suspecting(A)) == (B, C, D, E, F, A)
-    assert minters(suspecting(A, E), strict=True) == (B, C, A)
-    assert minters(suspecting(A, B, C, E)) == (D, F, A, B, C)
+    assert tuple(minters(suspecting(A))) == (B, C, D, E, F, A)
+    assert tuple(minters(suspecting(A, E), strict=True)) == (B, C, A)
+    assert tuple(minters(suspecting(A, B, C, E))) == (D, F, A, B, C)
 
 
 def test_a_slow_owner_mints_after_the_other_healthy_owners() -> None:
-    assert minters(suspecting(), slow=frozenset({A, D})) == (B, C, A, D, E, F)
-    assert minters(suspecting(B), slow=frozenset({A, B})) == (C, A, D, E, F, B)
+    assert tuple(minters(suspecting(), slow=frozenset({A, D}))) == (B, C, A, D, E, F)
+    assert tuple(minters(suspecting(B), slow=frozenset({A, B}))) == (C, A, D, E, F, B)
 
 
 def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
@@ -62,8 +62,8 @@ def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
     down = suspecting(B, D)
     pairs = pair_stand_ins(down)
     assert pairs == ((B, E),)
-    assert minters(down)[:3] == (A, C, E)
-    assert {A, C} | {spare for _, spare in pairs} == set(minters(down)[:3])
+    assert tuple(minters(down))[:3] == (A, C, E)
+    assert {A, C} | {spare for _, spare in pairs} == set(tuple(minters(down))[:3])
 
 
 def test_missing_owner_gets_its_own_stand_in_while_any_is_left() -> None:
@@ -136,7 +136,7 @@ def test_stand_ins_are_used_once_and_only_while_healthy(found: Route, data: st.D
     spares = [spare for spare in given_out if spare is not None]
     assert len(set(spares)) == len(spares)
     assert set(spares) <= set(found.spares) - found.suspected
-    assert len(spares) == min(len(owners), len(found.healthy_spares))
+    assert len(spares) == min(len(owners), len(list(found.healthy_spares)))
 
 
 @given(routes())
@@ -157,8 +157,8 @@ def test_stand_ins_stay_out_of_taken_zones_while_there_is_a_choice(found: Route)
 def test_minters_are_healthy_nodes_first_and_suspected_owners_last(
     found: Route, strict: bool
 ) -> None:
-    order = minters(found, strict)
-    allowed = found.owners if strict else found.owners + found.healthy_spares
+    order = tuple(minters(found, strict))
+    allowed = found.owners if strict else found.owners + tuple(found.healthy_spares)
     assert sorted(order) == sorted(allowed)
     ranks = [(n in found.suspected, n not in found.owners) for n in order]
     assert ranks == sorted(ranks)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from dynamo_ray.core.coordination.routing import Route, minters
 
 
 class MintAttempts:
-    __slots__ = ("_candidates", "_late", "_route", "_tried", "in_progress")
+    __slots__ = ("_candidates", "_late", "_route", "_upcoming", "in_progress")
 
     def __init__(self, route: Route, strict: bool, slow: frozenset[bytes]) -> None:
         self._route = route
         self._candidates = minters(route, strict, slow)
-        self._tried = 0
+        self._upcoming: list[bytes] = []  # nodes that come before the rest of the candidates
         self._late: frozenset[bytes] = frozenset()
         self.in_progress: tuple[bytes, ...] = ()
 
@@ -21,18 +23,19 @@ class MintAttempts:
 
     @property
     def has_next_owner(self) -> bool:
-        if self._tried == len(self._candidates):
-            return False
-        node = self._candidates[self._tried]
+        node = self._peek()
         return node in self._route.owners and node not in self._route.suspected
 
     def next(self) -> bytes | None:
-        if self._tried == len(self._candidates):
+        if self._peek() is None:
             return None
-        node = self._candidates[self._tried]
-        self._tried += 1
-        self.in_progress += (node,)
-        return node
+        self.in_progress += (self._upcoming.pop(0),)
+        return self.in_progress[-1]
+
+    def _peek(self) -> bytes | None:
+        if not self._upcoming:
+            self._upcoming += islice(self._candidates, 1)
+        return self._upcoming[0] if self._upcoming else None
 
     def on_end(self, node: bytes) -> bool:
         was = node in self.in_progress
@@ -42,8 +45,7 @@ class MintAttempts:
     def requeue(self, node: bytes) -> None:
         """Try `node` again for the next mint, because its mint request was never sent."""
         if self.on_end(node):
-            self._candidates = (node, *self._candidates[self._tried :])
-            self._tried = 0
+            self._upcoming.insert(0, node)
 
     def on_late(self, node: bytes) -> bool:
         """Record that `node` is slow to mint. Return True if another owner should be tried."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from enum import Enum
+from itertools import islice
 from typing import Any
 
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT, MintedKeys
@@ -233,8 +234,11 @@ class Put:
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
+        """Count the nodes that could acknowledge the put, with no more stand-ins than W needs."""
         owners = len(self._route.healthy_owners)
-        return owners if self._strict else owners + len(self._route.healthy_spares)
+        if self._strict or owners >= self._w:
+            return owners
+        return owners + len(list(islice(self._route.healthy_spares, self._w - owners)))
 
     def _not_minted(self, node: bytes, maybe_applied: bool) -> list[OperationEffect]:
         if not self._minting.on_end(node) and node not in self._silent:

@@ -7,13 +7,13 @@ chosen. `suspected` are the nodes that the member believes to be unreachable.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field
+from itertools import filterfalse
 
 from dynamo_ray.core.membership.ring import NodeId, Ring
+from dynamo_ray.core.membership.spares import Place
 from dynamo_ray.core.values import value
-
-Place = tuple[str, str]  # zone, machine
 
 
 @value
@@ -21,44 +21,43 @@ class Route:
     """A partition's owners and possible stand-ins (`spares`), each in order of preference."""
 
     owners: tuple[NodeId, ...]
-    spares: tuple[NodeId, ...]
+    spares: Iterable[NodeId]
     suspected: frozenset[NodeId] = frozenset()
     places: Mapping[NodeId, Place] = field(default_factory=dict, compare=False, repr=False)
+    live_zones: frozenset[str] | None = field(default=None, compare=False, repr=False)
+    """The zones with a node that is not suspected. If known, they shorten searches of `spares`."""
 
     @property
     def healthy_owners(self) -> tuple[NodeId, ...]:
-        return self._healthy(self.owners)
+        if not self.suspected:
+            return self.owners
+        return tuple(filterfalse(self.suspected.__contains__, self.owners))
 
     @property
-    def healthy_spares(self) -> tuple[NodeId, ...]:
-        return self._healthy(self.spares)
-
-    def _healthy(self, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-        if not self.suspected:
-            return nodes
-        return tuple(node for node in nodes if node not in self.suspected)
+    def healthy_spares(self) -> Iterator[NodeId]:
+        return filterfalse(self.suspected.__contains__, self.spares)
 
 
 def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Route, ...]:
-    copies, places = ring.copies, ring.places
-    orders = ring.preferences
-    return tuple(Route(order[:copies], order[copies:], suspected, places) for order in orders)
+    live_zones = frozenset(one.zone for one in ring.members if one.node not in suspected)
+    return tuple(
+        Route(owners, ring.spares(owners), suspected, ring.places, live_zones)
+        for owners in ring.route_owners
+    )
 
 
 def minters(
     route: Route, strict: bool = False, slow: frozenset[NodeId] = frozenset()
-) -> tuple[NodeId, ...]:
-    """Return the nodes that may mint a put, in the order in which to try them.
+) -> Iterator[NodeId]:
+    """Yield the nodes that may mint a put, in the order in which to try them.
 
     A `strict` put uses no stand-ins. Owners in `slow` come after the other healthy owners.
     """
-    spares = () if strict else route.healthy_spares
     healthy = route.healthy_owners
-    if slow:
-        healthy = tuple(sorted(healthy, key=slow.__contains__))
-    if not route.suspected:
-        return healthy + spares
-    return healthy + spares + tuple(node for node in route.owners if node not in healthy)
+    yield from sorted(healthy, key=slow.__contains__) if slow else healthy
+    if not strict:
+        yield from route.healthy_spares
+    yield from (node for node in route.owners if node not in healthy)
 
 
 class StandIns:
@@ -77,24 +76,32 @@ class StandIns:
 
         Nodes in a zone or on a machine that holds no other copy of the key are preferred.
         """
-        free = [node for node in self._route.healthy_spares if node not in self._used]
-        if not free:
-            return None
-        self._replaced |= {owner}
-        found = self._most_isolated(free) if self._route.places else free[0]
-        self._used |= {found}
+        free = filterfalse(self._used.__contains__, self._route.healthy_spares)
+        found = self._most_isolated(free, owner) if self._route.places else next(free, None)
+        if found is not None:
+            self._replaced |= {owner}
+            self._used |= {found}
         return found
 
-    def _most_isolated(self, free: list[NodeId]) -> NodeId:
-        places = self._route.places
-        others = self._used.union(self._route.healthy_owners) - self._replaced
+    def _most_isolated(self, free: Iterable[NodeId], owner: NodeId) -> NodeId | None:
+        places, live_zones = self._route.places, self._route.live_zones
+        others = self._used.union(self._route.healthy_owners) - self._replaced - {owner}
         taken = {places[node] for node in others}
         zones = {zone for zone, _ in taken}
-        return min(free, key=lambda node: (places[node][0] in zones, places[node] in taken))
+        ideal = live_zones is not None and live_zones <= zones, False
+        first: dict[tuple[bool, bool], NodeId] = {}
+        for node in free:
+            shares = places[node][0] in zones, places[node] in taken
+            if shares == ideal:
+                return node
+            first.setdefault(shares, node)
+        return first[min(first)] if first else None
 
 
 def stand_ins_of(route: Route) -> dict[NodeId, NodeId]:
     """Return {stand-in: suspected owner}, as a put chooses them if a healthy owner mints it."""
+    if route.suspected.isdisjoint(route.owners):
+        return {}
     stand_ins = StandIns(route)
     chosen = [(stand_ins.next_for(one), one) for one in route.owners if one in route.suspected]
     return {node: owner for node, owner in chosen if node is not None}

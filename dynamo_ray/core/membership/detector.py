@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from math import ceil, exp, log1p
+from math import ceil, dist, exp, log1p
 from typing import NamedTuple
 
 from dynamo_ray.core.settings import Times
@@ -129,16 +129,21 @@ class FailureDetector:
             for node, history in self._histories.items()
             if now - history.last > self._min_timeout_s  # cheap check that is rarely true
             and node not in self.suspected
-            and now - history.last > self._timeout_s(history)
+            and now - history.last > self._timeout_s(*self._distribution(history))
         )
         self.suspected |= new
         return new
+
+    def silence_s(self, node: bytes, now: float) -> float:
+        history = self._histories.get(node)
+        return 0.0 if history is None else now - history.last
 
     def silence_of(self, node: bytes, now: float) -> Silence:
         history = self._histories.get(node) or HeartbeatHistory(now)
         silence_s = now - history.last
         mean, deviation = self._distribution(history)
-        return Silence(silence_s, _phi((silence_s - mean) / deviation), self._timeout_s(history))
+        phi = _phi((silence_s - mean) / deviation)
+        return Silence(silence_s, phi, self._timeout_s(mean, deviation))
 
     def _has_recovered(self, node: bytes, at: float, silence_s: float) -> bool:
         if node in self._down:
@@ -165,8 +170,7 @@ class FailureDetector:
     def _is_stalled(self, now: float) -> bool:
         return self._last_tick is not None and now - self._last_tick > self._stalled_s
 
-    def _timeout_s(self, history: HeartbeatHistory) -> float:
-        mean, deviation = self._distribution(history)
+    def _timeout_s(self, mean: float, deviation: float) -> float:
         return min(self._max_timeout_s, mean + DEVIATIONS * deviation)
 
     def _distribution(self, history: HeartbeatHistory) -> tuple[float, float]:
@@ -174,7 +178,7 @@ class FailureDetector:
         if intervals := history.intervals:
             count = len(intervals)
             average = sum(intervals) / count
-            spread = (sum((one - average) ** 2 for one in intervals) / count) ** 0.5
+            spread = dist(intervals, [average] * count) / count**0.5
             mean = max(mean, average)
             deviation = max(deviation, spread, (max(intervals) - mean) / 4)
         return mean, deviation

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
@@ -59,18 +60,16 @@ class Gossip:
     def __init__(self, view: View) -> None:
         self._view = View()
         self._digests = [0] * BUCKETS
+        self.digests = Digests(b"")
         self._news = View()
         self.on_view(view)
         self._news = View()  # the initial view is not news; comparing digests spreads it
-
-    @property
-    def digests(self) -> Digests:
-        return Digests(b"".join(entry.to_bytes(DIGEST_BYTES, "big") for entry in self._digests))
 
     def on_view(self, view: View) -> None:
         added, removed = missing_entries(self._view, view), missing_entries(view, self._view)
         for bucket, digest in (*_rows(added), *_rows(removed)):
             self._digests[bucket] ^= digest
+        self.digests = Digests(b"".join(one.to_bytes(DIGEST_BYTES, "big") for one in self._digests))
         self._view = view
         self._news = merge_views(self._news, added)
 
@@ -110,7 +109,11 @@ class Gossip:
 def _missing_entries(view: Mapping[Any, Any], other: Mapping[Any, Any]) -> dict[Any, Any]:
     if view is other:
         return {}
-    return {key: entry for key, entry in other.items() if view.get(key) != entry}
+    return {
+        key: entry
+        for key, entry in other.items()
+        if (held := view.get(key)) is not entry and held != entry
+    }
 
 
 def _rows(view: View) -> Iterator[tuple[int, int]]:
@@ -124,6 +127,7 @@ def _rows(view: View) -> Iterator[tuple[int, int]]:
             )
 
 
+@lru_cache(maxsize=1 << 16)
 def _bucket(key: Any) -> int:
     if isinstance(key, int):
         return key % BUCKETS  # a slot and its transfer request share a bucket

@@ -62,22 +62,36 @@ def level_from_status(status: Mapping[str, Any]) -> int:
 
 
 class Levels:
+    """The feature levels of the storage nodes, as published or as inferred from their status."""
+
     def __init__(self) -> None:
         self._from_status: dict[tuple[NodeId, bytes], int] = {}
+        # Requests and ticks ask for levels, so they are grouped only when the records change.
+        self._records: object = None
+        self._groups: dict[int, list[MemberRecord]] = {}
 
     def without_level(self, view: View) -> list[MemberRecord]:
-        return [record for record in view.nodes().values() if not self._of(record)]
+        return list(self._by_level(view).get(0, ()))
 
     def on_status(self, record: MemberRecord, status: Mapping[str, Any]) -> None:
         self._from_status[record.member, record.incarnation] = level_from_status(status)
+        self._records = None
 
     def all_support(self, level: int, view: View, nodes: Iterable[NodeId]) -> bool:
-        records = view.nodes()
-        return all(node in records and self._of(records[node]) >= level for node in nodes)
+        groups = (group for theirs, group in self._by_level(view).items() if theirs >= level)
+        return {one.member for group in groups for one in group}.issuperset(nodes)
 
     def members_below(self, level: int, view: View) -> list[str]:
         """Return the names of the nodes that are known not to support this level."""
-        return sorted(one.name for one in view.nodes().values() if 0 < self._of(one) < level)
+        groups = (group for theirs, group in self._by_level(view).items() if 0 < theirs < level)
+        return sorted(one.name for group in groups for one in group)
+
+    def _by_level(self, view: View) -> dict[int, list[MemberRecord]]:
+        if view.records is not self._records:
+            self._records, self._groups = view.records, {}
+            for record in view.nodes().values():
+                self._groups.setdefault(self._of(record), []).append(record)
+        return self._groups
 
     def _of(self, record: MemberRecord) -> int:
         known = self._from_status.get((record.member, record.incarnation), 0)

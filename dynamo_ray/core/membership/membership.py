@@ -13,7 +13,7 @@ merges does not matter, so all members converge without a central service.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from math import isfinite
 from typing import Any, NamedTuple
@@ -116,19 +116,18 @@ class View:
 
 
 def merge_views(a: View, b: View) -> View:
-    """Merge two views. Returns `a` itself if `b` adds nothing."""
+    """Merge two views. Returns `a` itself if `b` adds nothing, and shares its unchanged parts."""
     slots = _greater(a.slots, b.slots)
     ends = _lower(a.ends, b.ends)
-    transfer_requests = {
-        slot: request
-        for slot, request in _greater(a.transfer_requests, b.transfer_requests).items()
-        if slot not in slots or request.generation >= slots[slot].generation
+    requests = _greater(a.transfer_requests, b.transfer_requests)
+    lapsed = {
+        slot
+        for slot, request in requests.items()
+        if slot in slots and request.generation < slots[slot].generation
     }
-    records = {
-        key: record
-        for key, record in _greater(a.records, b.records).items()
-        if record.role != NODE_ROLE or record.member not in ends
-    }
+    transfer_requests = _without(requests, lapsed)
+    records = _greater(a.records, b.records)
+    records = _without(records, records.keys() & {(NODE_ROLE, node) for node in ends})
     parts = (
         (records, a.records),
         (slots, a.slots),
@@ -138,6 +137,10 @@ def merge_views(a: View, b: View) -> View:
     if all(merged is held or merged == held for merged, held in parts):
         return a
     return View(records, slots, transfer_requests, ends)
+
+
+def _without(entries: Mapping[Any, Any], keys: Set[Any]) -> Mapping[Any, Any]:
+    return {key: one for key, one in entries.items() if key not in keys} if keys else entries
 
 
 def _greater(a: Mapping[Any, Any], b: Mapping[Any, Any]) -> Mapping[Any, Any]:

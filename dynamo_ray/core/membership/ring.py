@@ -13,7 +13,6 @@ each node gets slots in proportion to its weight.
 from __future__ import annotations
 
 import struct
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -23,6 +22,7 @@ from math import isfinite
 
 from dynamo_ray.core.membership.claim import Path, initial_layout
 from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
+from dynamo_ray.core.membership.spares import SpareOrder, Spares
 
 try:  # Python's built-in MD5 takes half as long as OpenSSL's for a key. Not every build has it.
     from _md5 import md5  # type: ignore[import-not-found]  # private, so without a stub
@@ -127,13 +127,15 @@ class Ring:
                 f"internal error: a ring of {self.partitions} partitions with {self.copies} copies"
                 f" each has the wrong size: expected {due} slot owners, got {len(self.slots)}"
             )
-        if strangers := set(self.slots).difference(member.node for member in in_order):
+        owning = set[NodeId]().union(*self.route_owners)
+        if strangers := owning.difference(member.node for member in in_order):
             ids = ", ".join(sorted(node.hex() for node in strangers))
             raise ValueError(
                 f"internal error: the ring assigns slots to nodes that it does not contain: {ids}"
             )
-        for partition, owners in enumerate(self._owners):
+        for owners in self.route_owners:
             if len(set(owners)) != self.copies:
+                partition = self._owners.index(owners)
                 raise ValueError(
                     f"internal error: in the ring, partition {partition} has the same owner twice;"
                     f" its {self.copies} owners must be different nodes"
@@ -147,7 +149,12 @@ class Ring:
         return self._owners[partition]
 
     def preference(self, partition: int) -> tuple[NodeId, ...]:
-        return self.preferences[self._route_keys[partition]]
+        owners = self._owners[partition]
+        return *owners, *self.spares(owners)
+
+    def spares(self, owners: Sequence[NodeId]) -> Spares:
+        """Return the nodes that follow `owners` in their preference list."""
+        return Spares(self._spare_order, owners)
 
     def route_key(self, partition: int) -> int:
         return self._route_keys[partition]
@@ -158,7 +165,7 @@ class Ring:
 
     @cached_property
     def epochs(self) -> tuple[bytes, ...]:
-        return tuple(map(self.epoch_of, range(self.partitions)))
+        return tuple(map(self.route_epochs.__getitem__, self._route_keys))
 
     def route_keys_of(self, partitions: Sequence[int]) -> list[int]:
         keys = self._route_keys
@@ -173,16 +180,19 @@ class Ring:
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
         """The ring's preference lists, without duplicates, indexed by `route_key(partition)`."""
-        # The other nodes follow clockwise by id from the first owner, interleaved by zone and
-        # machine. This order depends only on the owners and the members, so moves in other
-        # partitions do not change it, and the partitions of a failed node get different stand-ins.
-        nodes = [member.node for member in self.members]
-        found = []
-        for owners in dict.fromkeys(self._owners):
-            at = nodes.index(owners[0])
-            clockwise = nodes[at:] + nodes[:at]
-            found.append(self._interleave(owners, [n for n in clockwise if n not in owners]))
-        return tuple(found)
+        return tuple((*owners, *self.spares(owners)) for owners in self.route_owners)
+
+    @cached_property
+    def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
+        """The ring's lists of owners, without duplicates, indexed by `route_key(partition)`."""
+        return tuple(dict.fromkeys(self._owners))
+
+    def slots_of(self, node: NodeId) -> list[int]:
+        """Return the slots that `node` owns, in ascending order."""
+        found, at = [], -1
+        for _ in range(self.slots.count(node)):
+            found.append(at := self.slots.index(node, at + 1))
+        return found
 
     @cached_property
     def epoch(self) -> bytes:
@@ -199,31 +209,29 @@ class Ring:
     @cached_property
     def _owners(self) -> tuple[tuple[NodeId, ...], ...]:
         shared: dict[tuple[NodeId, ...], tuple[NodeId, ...]] = {}
-        n = self.copies
-        rows = (self.slots[at : at + n] for at in range(0, len(self.slots), n))
-        return tuple(shared.setdefault(row, row) for row in rows)
+        rows = list(rows_of(self.slots, self.copies))
+        return tuple(map(shared.setdefault, rows, rows))
 
     @cached_property
     def route_epochs(self) -> tuple[bytes, ...]:
         return tuple(
             blake2b(b"".join(owners), digest_size=8, person=b"dynamo_ray.route").digest()
-            for owners in dict.fromkeys(self._owners)
+            for owners in self.route_owners
         )
 
     @cached_property
     def _route_keys(self) -> tuple[int, ...]:
-        keys: dict[tuple[NodeId, ...], int] = {}
-        return tuple(keys.setdefault(owners, len(keys)) for owners in self._owners)
+        keys = {owners: key for key, owners in enumerate(self.route_owners)}
+        return tuple(map(keys.__getitem__, self._owners))
 
-    def _interleave(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
-        for depth in (2, 1) if self.places else ():
-            met = Counter(self.places[node][:depth] for node in owners)
-            rounds = {}
-            for node in spares:
-                rounds[node] = met[self.places[node][:depth]]
-                met[self.places[node][:depth]] += 1
-            spares = sorted(spares, key=rounds.__getitem__)
-        return *owners, *spares
+    @cached_property
+    def _spare_order(self) -> SpareOrder:
+        return SpareOrder({member.node: member.place for member in self.members})
+
+
+def rows_of(slots: Sequence[NodeId], copies: int) -> Iterable[tuple[NodeId, ...]]:
+    """Return the owners of each partition, given the owner of each slot."""
+    return zip(*(slots[copy::copies] for copy in range(copies)), strict=True)
 
 
 def claim(members: Iterable[Member], partitions: int = 256, copies: int = 3) -> Ring:

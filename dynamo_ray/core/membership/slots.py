@@ -16,7 +16,7 @@ from functools import cached_property
 
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import LINE, Slot, TransferRequest, View, merge_views
-from dynamo_ray.core.membership.ring import Member, NodeId, Ring
+from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 
 
 @dataclass(frozen=True)
@@ -33,12 +33,19 @@ class Placement:
         merged = merge_views(self.view, view)
         if merged is self.view:
             return self
-        ring = _ring_of(self.charter, self.founded, merged)
+        before = self.view
+        if merged.records is before.records and merged.ends is before.ends:
+            members = self.ring.members
+        else:
+            members = _members_of(self.charter, merged)
+        if (members, merged.slots, merged.ends) == (self.ring.members, before.slots, before.ends):
+            return replace(self, view=merged)
+        ring = _ring_of(self.founded, members, merged)
         return replace(self, view=merged, ring=self.ring if ring == self.ring else ring)
 
     def owned(self, node: NodeId) -> frozenset[int]:
         copies = self.ring.copies
-        return frozenset(at // copies for at, owner in enumerate(self.ring.slots) if owner == node)
+        return frozenset(at // copies for at in self.ring.slots_of(node))
 
     @cached_property
     def under_way(self) -> Mapping[int, TransferRequest]:
@@ -74,14 +81,13 @@ class Placement:
         if not self.view.ends:
             return {}
         found: dict[int, Slot] = {}
-        for slot, owner in enumerate(self.ring.slots):
-            if owner == node:
-                published, last = self.view.slots.get(slot), self._last_owner(slot)
-                if node != last and not self._is_unknown(last):
-                    line = self.view.generation(slot) // LINE + 1
-                    found[slot] = Slot(line * LINE, node)
-                elif published is not None and published.begins_a_line:
-                    found[slot] = published
+        for slot in self.ring.slots_of(node):
+            published, last = self.view.slots.get(slot), self._last_owner(slot)
+            if node != last and not self._is_unknown(last):
+                line = self.view.generation(slot) // LINE + 1
+                found[slot] = Slot(line * LINE, node)
+            elif published is not None and published.begins_a_line:
+                found[slot] = published
         return found
 
     def unclaimed(self, node: NodeId) -> frozenset[int]:
@@ -92,8 +98,8 @@ class Placement:
         """
         return frozenset(
             slot // self.ring.copies
-            for slot, published in self.view.slots.items()
-            if self._is_unknown(published.owner) and self.ring.slots[slot : slot + 1] == (node,)
+            for slot in self.ring.slots_of(node)
+            if slot in self.view.slots and self._is_unknown(self.view.slots[slot].owner)
         )
 
     def is_requested(self, partition: int, node: NodeId) -> bool:
@@ -133,23 +139,27 @@ class Placement:
 
 def placed(charter: Charter, view: View) -> Placement:
     founded = charter.ring()
-    return Placement(charter, view, founded, _ring_of(charter, founded, view))
+    return Placement(charter, view, founded, _ring_of(founded, _members_of(charter, view), view))
 
 
-def _ring_of(charter: Charter, founded: Ring, view: View) -> Ring:
+def _members_of(charter: Charter, view: View) -> tuple[Member, ...]:
     members = {member.node: member for member in charter.members}
     for node, record in view.nodes().items():
         members[node] = Member(node, record.name, record.zone, record.weight, record.machine)
+    present = members.keys() - view.ends.keys()
+    nodes = present if len(present) >= charter.settings.n else members
+    return tuple(members[node] for node in sorted(nodes))
+
+
+def _ring_of(founded: Ring, members: tuple[Member, ...], view: View) -> Ring:
     slots = list(founded.slots)
     for slot, published in view.slots.items():
         if slot < len(slots):
             slots[slot] = published.owner
-    present = {node: member for node, member in members.items() if node not in view.ends}
-    if len(present) < founded.copies:
-        present = members
+    present = {member.node: member for member in members}
     owners = _with_heirs(slots, present, view.ends)
     _reassign(owners, slots, founded.copies, sorted(present))
-    return Ring(founded.partitions, founded.copies, tuple(present.values()), tuple(owners))
+    return Ring(founded.partitions, founded.copies, members, tuple(owners))
 
 
 def _with_heirs(
@@ -163,14 +173,15 @@ def _with_heirs(
             heir = ends[heir]
             met.add(heir)
         heirs[node] = heir if heir in present else b""
-    return [heirs[node] for node in slots]
+    return list(map(heirs.__getitem__, slots))
 
 
 def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:
     # Give a new owner to each slot that has none, or whose owner is in the partition twice.
-    for first in range(0, len(slots), copies):
-        row = slots[first : first + copies]
-        if b"" not in row and len(set(row)) == copies:
+    invalid = {row for row in set(rows_of(slots, copies)) if b"" in row or len(set(row)) < copies}
+    for first in range(0, len(slots), copies) if invalid else ():
+        row = tuple(slots[first : first + copies])
+        if row not in invalid:
             continue
         taken: set[NodeId] = set()
         for at, owner in enumerate(row):

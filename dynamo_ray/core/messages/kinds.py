@@ -5,10 +5,10 @@ from __future__ import annotations
 # Each message is shown with its fields:
 #
 #   request                     purpose                           reply
-#   VIEW []                     get the whole view                VIEWED [entries, charter JSON]
+#   VIEW [digest?]              get the whole view                VIEWED [entries, charter JSON]
 #   NEWS [entries]              announce new entries of a view    HEARD []
 #   DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, entries]
-#   STATUS []                   get a member's status             STATUSED [JSON]
+#   STATUS [part?]              get a member's status             STATUSED [JSON]
 #   WHERE [key]                 locate a key                      LOCATED [JSON]
 #   SCAN [partition, after]     get a page of keys                SCANNED [keys, size, complete]
 #   COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
@@ -24,6 +24,8 @@ from __future__ import annotations
 # writes, and the sender must hold the cluster's secret.
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
+# The optional field of STATUS, which selects a part of the status. Earlier releases send all of it.
+STATUS_ADDRESS, STATUS_SUMMARY = "address", "summary"
 WHERE, LOCATED = 34, 35
 SCAN, SCANNED = 36, 37
 COPY, COPIED = 38, 39

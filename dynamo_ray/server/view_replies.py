@@ -1,0 +1,33 @@
+"""A member's replies to the clients' periodic requests for the view."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any
+
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.membership import View
+
+DIGEST_BYTES = 16
+
+
+class ViewReplies:
+    """Encodes each view once, and sends it only to clients that lack it."""
+
+    def __init__(self, charter: Charter) -> None:
+        self._charter_json = json.dumps(charter.to_dict())
+        self._charter_digest = blake2b(self._charter_json.encode()).digest()
+        self._view: View | None = None
+        self._rows: list[Any] = []
+
+    def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
+        """Return the fields of VIEWED. `buckets` holds the gossip digests of `view`."""
+        digest = blake2b(self._charter_digest + buckets, digest_size=DIGEST_BYTES).digest()
+        if request and request[0] == digest:
+            return ()
+        if view is not self._view:
+            self._view, self._rows = view, view.to_rows()
+        whole = self._rows, self._charter_json
+        return (*whole, digest) if request else whole
