@@ -65,6 +65,8 @@ class SimCluster:
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded_channels: list[EmbeddedChannel] = []
         self.first_view = View()
+        self.powered_off: set[str] = set()
+        """The members that cannot restart, because their machines are off."""
         self.upgrade = RollingUpgrade(self, plan.release)
         self.operator = Operator(self)
         rng = world.stream("ids")
@@ -75,9 +77,7 @@ class SimCluster:
         founders = tuple(members[: plan.nodes])
         self.charter = Charter(rng.randbytes(16), "simulated", self.settings, founders)
         for member in members:
-            self.computers[member.name] = computer = Computer(world, member.name)
-            computer.call_s = plan.append_us / SECOND
-            computer.sync_s = plan.sync_us / SECOND
+            self._add_computer(member.name)
         all_nodes = [NodeHost(self, one, one in founders) for one in members]
         self.nodes, self.newcomers = all_nodes[: plan.nodes], all_nodes[plan.nodes :]
         self.directory = {host.id: host for host in all_nodes}
@@ -87,7 +87,21 @@ class SimCluster:
 
     def _member(self, i: int, node_id: bytes) -> Member:
         zone = f"z{i % self.plan.zones}" if self.plan.zones > 1 else ""
-        return Member(node_id, f"n{i + 1}", zone)
+        return Member(node_id, f"n{i + 1}", zone, machine=f"m{i + 1}" if self.plan.follows else "")
+
+    def _add_computer(self, name: str) -> None:
+        self.computers[name] = computer = Computer(self.world, name)
+        computer.call_s = self.plan.append_us / SECOND
+        computer.sync_s = self.plan.sync_us / SECOND
+
+    def add_node(self, member: Member, view: View) -> NodeHost:
+        """Start a node that the plan did not foresee."""
+        self._add_computer(member.name)
+        host = NodeHost(self, member, False)
+        self.nodes.append(host)
+        self.directory[host.id] = self.members[host.name] = host
+        host.join(view)
+        return host
 
     def draw_clocks(self) -> tuple[float, float]:
         """Return a random uptime and a random wall-clock skew for a computer, both in seconds."""

@@ -106,10 +106,12 @@ class Plan:
     first_seen_clients: int = 0
     first_seen_damage: bool = False
     """If True, a client deletes or garbles one of the exact keys of a `first_seen` set."""
+    follows: bool = False
+    """If True, each node has a machine, and the cluster follows those of sim/ray.py."""
 
     @property
     def changes(self) -> bool:
-        return self.newcomers > 0 or bool(self.faults.intersection(CHANGES))
+        return self.follows or self.newcomers > 0 or bool(self.faults.intersection(CHANGES))
 
     @property
     def is_mixed(self) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from traceback import format_exception
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.sim.checkers import Verdict, are_equal, check
@@ -127,7 +127,7 @@ class Run:
         self.nemesis: Nemesis
         self._running = self.cluster.running()
 
-    def __enter__(self) -> Run:
+    def __enter__(self) -> Self:
         self._running.__enter__()
         return self
 

@@ -1,0 +1,418 @@
+"""Following Ray's machines: deciding when to add, empty, remove and replace storage nodes.
+
+One coordinator leads. In each round it compares the ring with Ray's machines, writes its decisions
+to the journal, and then performs their effects. An effect is repeated until an observation shows
+its result, so a round can be interrupted anywhere.
+
+A new node always starts without slots, which is harmless however late Ray starts it. Only a node
+that is up becomes a replacement. If no new machine has one to spare, a temporary node with weight
+0 starts beside another node, copies the lost node's data, hands it on, and is removed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from typing import Any
+
+from dynamo_ray.core.membership import following_checks as checks
+from dynamo_ray.core.membership.following_checks import Observation, listed
+from dynamo_ray.core.membership.following_journal import Ending, Journal
+from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
+from dynamo_ray.core.membership.membership import ID_BYTES, View
+from dynamo_ray.core.membership.plan import plan_rebalance
+from dynamo_ray.core.membership.replacement import crowded_by, machine_for_replacement
+from dynamo_ray.core.membership.ring import Member, NodeId
+from dynamo_ray.core.values import value
+
+REPLACE_AFTER_S = 300.0
+TAKEOVER_S = 60.0  # another coordinator leads if the journal has not changed for this long
+START_S = 60.0  # how long other changes wait for a new node, so that data moves only once
+MAX_SENTENCES = 10
+
+
+@value
+class StartNode:
+    member: Member
+
+
+@value
+class StopNode:
+    name: str
+
+
+@value
+class SetWeight:
+    name: str
+    weight: float
+
+
+@value
+class Publish:
+    view: View
+
+
+@value
+class MatchPool:
+    """Start and stop coordinators to match the ring, then call `Follower.on_pool_matched`."""
+
+
+Effect = StartNode | StopNode | SetWeight | Publish | MatchPool
+
+
+def removal_by_operator(node: Member) -> View:
+    """Return the ends that remove a node, and keep its machine from getting one automatically."""
+    # An end lasts as long as the cluster does, and every release passes it on.
+    ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
+    return View(ends=dict.fromkeys(ended, b""))
+
+
+def _id_of(*names: str) -> NodeId:
+    return blake2b("/".join(names).encode(), digest_size=ID_BYTES).digest()
+
+
+class Follower:
+    """One coordinator's part in following. `now` is always its monotonic time in seconds.
+
+    A journal that a method returns counts only once it is written and passed to `on_journal`.
+    """
+
+    def __init__(self, me: str, takeover_s: float = TAKEOVER_S) -> None:
+        self.journal = Journal()
+        self.changed_at = 0.0
+        self._me, self._takeover_s = me, takeover_s
+        self._gone_since: dict[NodeId, float] = {}
+        self._starting_since: dict[NodeId, float] = {}
+
+    @property
+    def leads(self) -> bool:
+        return self.journal.leader == self._me
+
+    def on_journal(self, journal: Journal, now: float) -> None:
+        if journal.leader != self._me or now - self.changed_at > self._takeover_s:
+            self._gone_since = {}  # a machine may have been back while this one was not looking
+        if journal.version != self.journal.version:
+            self.journal, self.changed_at = journal, now
+
+    def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
+        """Return whether the leader has left the pool or stopped writing the journal."""
+        return self.journal.leader not in coordinators or now - self.changed_at > self._takeover_s
+
+    def renewed(self) -> Journal:
+        """Return the next version of the journal, with this coordinator as the leader."""
+        return replace(self.journal, version=self.journal.version + 1, leader=self._me)
+
+    def on_pool_matched(self) -> Journal:
+        return replace(self.renewed(), must_match_pool=False)
+
+    def needs_statuses(self, seen: Observation) -> bool:
+        """Return whether there may be something to do. If not, `decide` needs no statuses."""
+        used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
+        is_leaving = not all(seen.stays(one.machine) for one in used)
+        return self.journal.has_work or is_leaving or any(_vacancies(seen, self.journal))
+
+    def decide(
+        self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
+    ) -> tuple[Journal | None, list[Effect]]:
+        """Return the journal to write, if any, and the effects to perform once it is written.
+
+        `problems` says which effects of the previous round failed.
+        """
+        starting = self.journal.starting
+        gone = filter(seen.is_gone, [*seen.members.values(), *starting])
+        self._gone_since = {one.node: self._gone_since.get(one.node, now) for one in gone}
+        self._starting_since = {m.node: self._starting_since.get(m.node, now) for m in starting}
+        if not self.needs_statuses(seen):
+            return replace(self.renewed(), waiting=()), []
+        lost = {node for node, at in self._gone_since.items() if now - at >= seen.replace_after_s}
+        late = {node for node, at in self._starting_since.items() if now - at >= START_S}
+        this = _Round(self.renewed(), seen, lost, late, wall_s)
+        this.decide(problems)
+        if 2 * len(seen.missing) > len(seen.owners) and this.journal == self.renewed():
+            return None, []  # this coordinator may be the one that is cut off, so let another lead
+        return this.journal, this.effects
+
+
+def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
+    """Yield each machine once for each node that it lacks."""
+    each = seen.placement.charter.nodes_per_machine or "1"
+    nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
+    for machine in interleave_zones(seen.machines.values()):
+        if seen.stays(machine.name) and _id_of(machine.name) not in seen.placement.view.ends:
+            wanted = machine.cores if each == CORES else int(each)
+            yield from [machine] * (wanted - nodes[machine.name])
+
+
+class _Round:
+    """The decisions that follow from one observation.
+
+    `lost` holds the nodes that have been gone for the set time, and `late` the new nodes that
+    other changes no longer wait for.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        seen: Observation,
+        lost: Collection[NodeId],
+        late: Collection[NodeId],
+        wall_s: float,
+    ) -> None:
+        self.journal = journal
+        self.effects: list[Effect] = []
+        self._seen, self._lost, self._late, self._wall_s = seen, lost, late, wall_s
+        self._waiting: list[str] = []
+
+    def decide(self, problems: Sequence[str]) -> None:
+        self._note_results()
+        self._add_nodes()
+        self._empty_draining_machines()
+        self._end_lost_node()
+        self._remove_empty_node()
+        self._publish_ending()
+        self._set_weights()
+        self._balance()
+        self._start_nodes()
+        if self.journal.must_match_pool:  # last, because it may stop this coordinator
+            self.effects.append(MatchPool())
+        self._update(waiting=tuple(dict.fromkeys([*problems, *self._waiting]))[:MAX_SENTENCES])
+
+    def _update(self, **changes: Any) -> None:
+        self.journal = replace(self.journal, **changes)
+
+    def _report(self, text: str) -> None:
+        self._update(done=(*self.journal.done, (self._wall_s, text))[-MAX_SENTENCES:])
+
+    # ---- results of earlier rounds
+
+    def _note_results(self) -> None:
+        seen, ends = self._seen, self._seen.placement.view.ends
+        names = {one.name for one in seen.members.values()}
+        for new in self.journal.starting:
+            if new.node in seen.members:
+                kind = "node" if new.weight else "temporary node"
+                self._report(f"added {kind} {new.name} on machine {new.machine}")
+                self._update(must_balance=True, must_match_pool=True)
+        starting = [m for m in self.journal.starting if m.name not in names and m.node not in ends]
+        known = {*seen.members, *(one.node for one in starting)}
+        emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
+        self._update(starting=tuple(starting), emptying=emptying)
+        if (ending := self.journal.ending) and ending.node in ends:
+            if ending.name in seen.statuses and ending.name not in names:
+                self.effects.append(StopNode(ending.name))
+            else:
+                self._report(ending.text)
+                heir = ends[ending.node] or self.journal.heir
+                self._update(ending=None, heir=heir, must_balance=True, must_match_pool=True)
+        self._watch_heir()
+
+    def _watch_heir(self) -> None:
+        heir = self._seen.members.get(self.journal.heir)
+        if heir and (not self._seen.has_data(heir) or self._seen.lacks_votes(heir)):
+            self._waiting.append(f"{heir.name} is copying the data of the node that it replaced")
+            return
+        if heir:
+            self._report(f"{heir.name} has copied the data of the node that it replaced")
+        self._update(heir=b"")
+
+    # ---- new machines
+
+    def _add_nodes(self) -> None:
+        weights = Counter(one.weight for one in self._seen.members.values() if one.weight)
+        why = checks.mixed_releases(self._seen)
+        for machine in list(_vacancies(self._seen, self.journal)):
+            if why:
+                self._waiting.append(f"machine {machine.name} gets no node, because {why}")
+            else:
+                self._add(machine, max(weights, key=weights.__getitem__, default=1.0))
+
+    def _add(self, machine: Machine, weight: float) -> Member:
+        placement = self._seen.placement
+        nodes = [*placement.ring.members, *self.journal.starting]
+        names = [*(one.name for one in nodes), *self._seen.statuses]
+        numbers = [int(name[1:]) for name in names if name[:1] == "n" and name[1:].isdecimal()]
+        # Count the nodes that have left, because their directories are kept.
+        count = len(nodes) + len(placement.view.ends)
+        name = f"n{max([count, *numbers]) + 1}"
+        node = _id_of(placement.charter.cluster_id.hex(), machine.name, name, str(count))
+        new = Member(node, name, machine.zone, weight, machine.name)
+        self._update(starting=(*self.journal.starting, new))
+        return new
+
+    def _start_nodes(self) -> None:
+        for new in self.journal.starting:
+            status = self._seen.statuses.get(new.name)
+            if status is None and self._seen.stays(new.machine):
+                self.effects.append(StartNode(new))
+            problem = (status or {}).get("problem")
+            how = f"cannot start ({problem})" if problem else "is starting"
+            self._waiting.append(f"{new.name} on machine {new.machine} {how}")
+
+    def _expects_nodes(self) -> bool:
+        coming = (one for one in self.journal.starting if self._seen.stays(one.machine))
+        return any(one.node not in self._late for one in coming)
+
+    # ---- draining machines
+
+    def _empty_draining_machines(self) -> None:
+        seen, copies = self._seen, self._seen.placement.ring.copies
+        has_room = len({one.machine for one in seen.staying}) >= copies
+        for one in seen.members.values():
+            if (
+                one.machine in seen.draining
+                and one.weight
+                and one.node not in self.journal.emptying
+            ):
+                if has_room:
+                    self._update(emptying={**self.journal.emptying, one.node: one.weight})
+                    self._report(f"began to empty {one.name}, as Ray drains machine {one.machine}")
+                else:
+                    self._waiting.append(
+                        f"Ray drains machine {one.machine}, but {one.name} is not emptied, because"
+                        f" fewer than {copies} other machines are up; start another machine"
+                    )
+
+    def _emptying(self) -> list[Member]:
+        return [one for one in self._seen.members.values() if one.node in self.journal.emptying]
+
+    def _is_kept(self, node: Member) -> bool:
+        """Return whether a drained machine is back, or an operator gave a temporary node weight."""
+        is_ending = self.journal.ending is not None and self.journal.ending.node == node.node
+        has_weight = bool(self.journal.emptying[node.node] or node.weight)
+        return has_weight and self._seen.stays(node.machine) and not is_ending
+
+    def _set_weights(self) -> None:
+        for one in filter(self._seen.is_up, self._emptying()):
+            emptying = self.journal.emptying
+            if not self._is_kept(one):
+                if one.weight:
+                    self.effects.append(SetWeight(one.name, 0.0))
+                elif self._seen.slots[one.node]:
+                    self._update(must_balance=True)
+            elif one.weight:
+                others = {node: was for node, was in emptying.items() if node != one.node}
+                self._update(emptying=others, must_balance=True)
+                self._report(f"kept {one.name}, as machine {one.machine} stays")
+            else:
+                self.effects.append(SetWeight(one.name, emptying[one.node]))
+
+    def _remove_empty_node(self) -> None:
+        seen = self._seen
+        for one in self._emptying():
+            may_be_needed = seen.stays(one.machine) and any(map(seen.is_gone, seen.missing))
+            if self.journal.ending or one.weight or self._is_kept(one) or may_be_needed:
+                continue
+            if seen.is_empty(one):
+                text = f"removed {one.name} from machine {one.machine}, as it is empty"
+                self._update(ending=Ending(one.node, one.name, b"", text))
+            else:
+                self._waiting.append(f"{one.name} is removed once it has handed over its data")
+
+    # ---- lost machines
+
+    def _end_lost_node(self) -> None:
+        seen = self._seen
+        for one in filter(seen.is_gone, [*seen.members.values(), *self.journal.starting]):
+            # A node that an operator has drained may be away for maintenance.
+            is_used = one.weight or seen.slots[one.node] or one.node in self.journal.emptying
+            if not is_used or (self.journal.ending and self.journal.ending.node == one.node):
+                continue
+            if why := self._too_early(one) or self._objection(one) or self._end(one):
+                verb = "replaced" if seen.slots[one.node] else "removed"
+                self._waiting.append(
+                    f"machine {one.machine} is gone, but {one.name} is not {verb}, because {why}"
+                )
+
+    def _too_early(self, node: Member) -> str:
+        after_s = self._seen.replace_after_s
+        return "" if node.node in self._lost else f"it has {after_s:g} s to come back"
+
+    def _objection(self, node: Member) -> str:
+        return checks.objection(self._seen, node) or self._other_change(node)
+
+    def _other_change(self, node: Member) -> str:
+        if self.journal.ending or self.journal.heir not in (b"", node.node):
+            return "another node is being replaced or removed"
+        return ""
+
+    def _end(self, lost: Member) -> str:
+        """Decide to replace or remove a lost node, or return what that still waits for."""
+        if not self._seen.slots[lost.node]:
+            heir, what = b"", f"removed {lost.name}"
+        elif new := self._replacement(lost):
+            heir, what = new.node, f"replaced {lost.name} with {new.name} on machine {new.machine}"
+        else:
+            return "its replacement is not up yet"
+        text = f"{what}, as machine {lost.machine} was gone for {self._seen.replace_after_s:g} s"
+        self._update(ending=Ending(lost.node, lost.name, heir, text))
+        return ""
+
+    def _replacement(self, lost: Member) -> Member | None:
+        """Return the node that can take over from `lost` now. If there is none, add one."""
+        seen, ring = self._seen, self._seen.placement.ring
+        temporary = [one for one in self._emptying() if seen.stays(one.machine)]
+        spares = list(filter(seen.is_unused, [*seen.staying, *temporary]))
+        for one in spares:
+            if not crowded_by(ring, lost, one) or one in temporary:
+                return one
+        coming = (one for one in self.journal.starting if seen.stays(one.machine))
+        if self._expects_nodes() or any(not one.weight for one in coming):
+            return None
+        names = dict.fromkeys(one.machine for one in [*spares, *seen.staying])
+        by_cores = seen.placement.charter.nodes_per_machine == CORES
+        home = machine_for_replacement(ring, lost, [seen.machines[one] for one in names], by_cores)
+        spare = next((one for one in spares if one.machine == home.name), None)
+        if spare is None:
+            new = self._add(home, 0.0)
+            self._update(emptying={**self.journal.emptying, new.node: 0.0})
+        return spare
+
+    def _publish_ending(self) -> None:
+        seen, ending = self._seen, self.journal.ending
+        if ending is None or ending.node in seen.placement.view.ends:
+            return
+        # The decision may be an earlier leader's, and the cluster may have changed since.
+        if old := seen.members.get(ending.node):
+            has_copies = seen.slots[old.node] or not (seen.is_empty(old) or seen.is_gone(old))
+            if ending.heir in seen.placement.view.ends or (has_copies and not ending.heir):
+                self._update(ending=None)
+                return
+            why = checks.owners_lack_data(seen, old) or checks.owners_lack_votes(seen, old)
+            if ending.heir and why:
+                self._waiting.append(f"the replacement of {old.name} waits, because {why}")
+                return
+        # Send the whole view, because only the leaving node may know its slots' new owners yet.
+        end = View(ends={ending.node: ending.heir})
+        self.effects.append(Publish(seen.placement.learn(end).view))
+
+    # ---- moves
+
+    def _balance(self) -> None:
+        seen, journal, placement = self._seen, self.journal, self._seen.placement
+        is_weighing = any(isinstance(effect, SetWeight) for effect in self.effects)
+        if not journal.must_balance or journal.ending or is_weighing:
+            return
+        if placement.under_way:
+            self._waiting.append("partitions are moving to their new owners")
+            return
+        used = [one for one in seen.members.values() if one.weight or seen.slots[one.node]]
+        away = listed(one for one in used if not seen.is_up(one))
+        held = f"partitions are not moved while nodes are not up ({away})"
+        is_urgent = any(one.machine in seen.draining and not one.weight for one in seen.owners)
+        # Waiting also keeps a new node free to replace a missing one.
+        if not is_urgent and (away or journal.heir or self._expects_nodes()):
+            self._waiting += [held] if away else []
+            return
+        plan = plan_rebalance(placement.ring)
+        up = [one.node for one in used if seen.is_up(one)]
+        if plan.under_replicated(up, placement.charter.settings.w):
+            self._waiting.append(held)
+        elif plan.moves:
+            stamp = int(self._wall_s * 1000).to_bytes(6, "big") + journal.version.to_bytes(8, "big")
+            view = placement.with_transfer_requests(plan.receivers.items(), stamp)
+            self.effects.append(Publish(view))
+            self._waiting.append("partitions are moving to their new owners")
+        else:
+            self._update(must_balance=False)

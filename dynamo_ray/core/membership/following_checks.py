@@ -1,0 +1,180 @@
+"""The checks that must pass before a node is replaced without an operator.
+
+Each check takes an observation and the lost node. It returns why the node must stay, or "" if it
+has no objection.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+from dynamo_ray.core.membership.levels import LATEST, published_level
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.replacement import possible_spread
+from dynamo_ray.core.membership.ring import Member, NodeId, by_name
+from dynamo_ray.core.membership.slots import Placement
+
+MAX_MISSING_SHARE = 0.25
+MAX_NAMES = 4
+
+
+@dataclass(frozen=True)
+class Observation:
+    """What Ray and the storage nodes report at one time."""
+
+    placement: Placement
+    machines: Mapping[str, Machine]
+    """The machines that Ray has and can reach, by name."""
+    draining: Collection[str]
+    """The names of the machines that Ray is about to take away."""
+    statuses: Mapping[str, Mapping[str, Any]]
+    """The status of each node that has an actor, by name. It is "down" if there was no answer."""
+    replace_after_s: float
+
+    @cached_property
+    def members(self) -> dict[NodeId, Member]:
+        return {one.node: one for one in sorted(self.placement.ring.members, key=by_name)}
+
+    @cached_property
+    def slots(self) -> Counter[NodeId]:
+        return Counter(self.placement.ring.slots)
+
+    @cached_property
+    def owners(self) -> list[Member]:
+        return [one for one in self.members.values() if self.slots[one.node]]
+
+    @cached_property
+    def missing(self) -> list[Member]:
+        """The nodes that own slots and do not answer."""
+        return [one for one in self.owners if self.state(one) == "down"]
+
+    @cached_property
+    def staying(self) -> list[Member]:
+        """The nodes that can be given slots."""
+        up = filter(self.is_up, self.members.values())
+        return [one for one in up if one.weight > 0 and self.stays(one.machine)]
+
+    def stays(self, machine: str) -> bool:
+        return machine in self.machines and machine not in self.draining
+
+    def state(self, node: Member) -> str:
+        return str(self.statuses.get(node.name, {}).get("state", "down"))
+
+    def is_up(self, node: Member) -> bool:
+        return self.state(node) == "up"
+
+    def is_gone(self, node: Member) -> bool:
+        return node.machine not in self.machines and self.state(node) == "down"
+
+    def has_data(self, node: Member) -> bool:
+        """Return whether a node is up and has a complete copy of all its partitions."""
+        status = self.statuses.get(node.name, {})
+        is_current = self.is_up(node) and status["owned"] == self.slots[node.node]
+        return is_current and not status["doubted"]
+
+    def lacks_votes(self, node: Member) -> bool:
+        return bool(self.statuses.get(node.name, {}).get("exact", {}).get("without_votes"))
+
+    def is_unused(self, node: Member) -> bool:
+        """Return whether a node is up, owns no slot, and is not about to get one."""
+        if self.slots[node.node] or not self.has_data(node):
+            return False
+        return all(one.receiver != node.node for one in self.placement.under_way.values())
+
+    def is_empty(self, node: Member) -> bool:
+        status = self.statuses.get(node.name, {})
+        return self.is_unused(node) and not (status["hints"] or status["strays"])
+
+    def other_owners(self, node: Member) -> list[Member]:
+        """Return the other owners of a node's partitions.
+
+        If it has none, return all owners, because any of them may just have given it a slot.
+        """
+        ring = self.placement.ring
+        found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}
+        return [one for one in self.owners if one != node and (one.node in found or not found)]
+
+
+def objection(seen: Observation, lost: Member) -> str:
+    """Return the first reason not to end the node `lost`, or ""."""
+    checks = [zone_is_missing, many_are_missing, only_copy] if seen.slots[lost.node] else []
+    checks += [owners_lack_data, owners_lack_votes, owners_hear_it, no_place]
+    return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)
+
+
+def zone_is_missing(seen: Observation, lost: Member) -> str:
+    answering = {one.zone for one in seen.owners if seen.state(one) != "down"}
+    in_ray = {one.zone for one in seen.machines.values()}
+    missing = Counter(zone for zone, _ in {one.place for one in seen.missing})
+    for zone, machines in sorted(missing.items()):
+        # If a zone had only one machine, a new machine there shows that the zone is reachable.
+        if zone and zone not in answering and (machines > 1 or zone not in in_ray):
+            return f"all of zone {zone} is missing" + "; start a machine there" * (machines == 1)
+    return ""
+
+
+def many_are_missing(seen: Observation, lost: Member) -> str:
+    missing, total = (len({one.machine for one in some}) for some in (seen.missing, seen.owners))
+    if missing > max(1, total * MAX_MISSING_SHARE):
+        return f"{missing} of {total} machines are missing, which may be a fault of the network"
+    return ""
+
+
+def only_copy(seen: Observation, lost: Member) -> str:
+    if seen.placement.charter.settings.w < 2:
+        return "it may hold the only copy of a write, as W is 1"
+    return ""
+
+
+def owners_lack_data(seen: Observation, lost: Member) -> str:
+    lacking = listed(one for one in seen.other_owners(lost) if not seen.has_data(one))
+    return lacking and f"other owners are not up, or lack data ({lacking})"
+
+
+def owners_lack_votes(seen: Observation, lost: Member) -> str:
+    lacking = listed(filter(seen.lacks_votes, seen.other_owners(lost)))
+    return lacking and f"that could block exact keys, as other owners lack votes ({lacking})"
+
+
+def owners_hear_it(seen: Observation, lost: Member) -> str:
+    if lost.node not in seen.placement.view.nodes():  # nobody has its address
+        return ""
+    hearing = listed(
+        one
+        for one in filter(seen.is_up, seen.other_owners(lost))
+        if seen.statuses[one.name]["suspected"].get(lost.name, 0) < seen.replace_after_s
+    )
+    return hearing and f"other owners have not missed it for {seen.replace_after_s:g} s ({hearing})"
+
+
+def no_place(seen: Observation, lost: Member) -> str:
+    if not seen.slots[lost.node]:
+        return ""
+    copies = seen.placement.ring.copies
+    before = possible_spread([*seen.members.values(), replace(lost, weight=1)], copies)
+    after = possible_spread(seen.staying, copies)
+    if after.zones < before.zones:
+        return f"two copies of a key would share a zone; start a machine in zone {lost.zone}"
+    if after.machines < copies:
+        return "two copies of a key would share a machine; start another machine"
+    return ""
+
+
+def mixed_releases(seen: Observation) -> str:
+    records = seen.placement.view.nodes()
+    up = [one for one in seen.members.values() if seen.is_up(one) and one.node in records]
+    versions = {seen.statuses[one.name].get("version") for one in up}
+    if len(versions) > 1 or any(published_level(records[one.node]) != LATEST for one in up):
+        return "members run different releases; finish `dynamo-ray upgrade`"
+    return ""
+
+
+def listed(nodes: Iterable[Member]) -> str:
+    """Return the names of the first few nodes, and the number of the others."""
+    names = [one.name for one in nodes]
+    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + more

@@ -1,0 +1,60 @@
+"""The journal of a cluster that follows Ray's machines: who leads, and which changes are begun.
+
+The journal is kept in Ray, and each version can be written only once. The leader writes a decision
+before it acts on it, so two coordinators never act on different decisions, and a successor
+finishes what was begun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any
+
+from dynamo_ray.core.membership.ring import Member, NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """The decision to end a node. `heir` replaces it, or is b"" if the node is removed."""
+
+    node: NodeId
+    name: str
+    heir: NodeId
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Journal:
+    version: int = 0
+    leader: str = ""
+    starting: tuple[Member, ...] = ()
+    """The new nodes that are not members yet."""
+    emptying: Mapping[NodeId, float] = field(default_factory=dict)
+    """The nodes to remove once they are empty, with their earlier weights (0 if temporary)."""
+    ending: Ending | None = None
+    heir: NodeId = b""
+    """The latest replacement, until it has all data and votes."""
+    must_balance: bool = False
+    must_match_pool: bool = False
+    done: tuple[tuple[float, str], ...] = ()
+    """The latest changes, as (Unix time, sentence)."""
+    waiting: tuple[str, ...] = ()
+    """A sentence for each change that is under way or held back."""
+
+    @property
+    def has_work(self) -> bool:
+        flags = self.must_balance or self.must_match_pool
+        return bool(self.starting or self.emptying or self.ending or self.heir or flags)
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def journal_from(data: Mapping[str, Any]) -> Journal:
+    """Build a Journal from the output of `to_dict`, ignoring the fields of later releases."""
+    known = {one.name: data[one.name] for one in fields(Journal)}
+    known["starting"] = tuple(Member(**member) for member in data["starting"])
+    known["ending"] = data["ending"] and Ending(**data["ending"])
+    known["done"], known["waiting"] = tuple(map(tuple, data["done"])), tuple(data["waiting"])
+    return Journal(**known)
