@@ -1,0 +1,110 @@
+"""Models throughput and tail latency against the number of machines.
+
+    python -m benchmarks.machines [SECTION ...] [--machines 3,6,12]
+
+The real servers and clients run in virtual time, each on a virtual core of its own. The figures
+show how a cluster scales, and are no forecast of its speed. benchmarks/README.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from benchmarks.machines.fitting import fit_prices
+from benchmarks.machines.light_load import join, moves, silent, zones
+from benchmarks.machines.meters import ROLES, Measured, Priced, Prices
+from benchmarks.machines.shape import ZONES
+from benchmarks.machines.throughput import control, curve, dead, gains, grown, two
+from benchmarks.machines.trial import Trial
+
+SECTIONS = {
+    one.__name__: one for one in (control, two, curve, grown, dead, silent, join, zones, moves)
+}
+DEFAULT_SECTIONS = "control", "two", "curve"
+METERS = {"priced": Priced, "measured": Measured}
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    options = _options(argv)
+    print("This is a model: real servers and clients, in virtual time, each on a virtual core.")
+    trial = Trial(
+        _prices(options.prices),
+        options.machines,
+        options.clients,
+        options.callers,
+        options.warm_up,
+        options.operations,
+        options.seed,
+        METERS.get(options.meter),
+    )
+    _print_prices(trial.prices)
+    results = {}
+    for name in options.sections:
+        print(f"\n## {name}\n\n{SECTIONS[name].__doc__}\n", flush=True)
+        results[name] = SECTIONS[name](trial)
+    if len(points := results.get("curve", {})) > 1:
+        print(
+            f"\nIn the model, from {min(points)} to {max(points)} machines, the smallest gain per"
+            f" doubling is {min(gains(points)):.2f}"
+        )
+
+
+def _options(argv: Sequence[str] | None) -> argparse.Namespace:
+    listed = "\n".join(f"  {name:9}{section.__doc__}" for name, section in SECTIONS.items())
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog=f"sections (by default {', '.join(DEFAULT_SECTIONS)}):\n{listed}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("sections", nargs="*", metavar="SECTION", default=DEFAULT_SECTIONS)
+    add("--machines", type=sizes, default=(), metavar="N,N", help="instead of a section's sizes")
+    add("--clients", type=count, default=Trial.clients, help="on each machine, at full load")
+    add("--callers", type=count, default=Trial.callers, help="in each client, at full load")
+    add("--warm-up", type=count, default=Trial.warm_up, help="operations of each client")
+    add("--operations", type=count, default=Trial.operations, help="the fewest to measure")
+    add("--seed", type=int, default=Trial.seed)
+    add("--meter", choices=METERS, help="charge counted work, or the processor time that it took")
+    add("--prices", type=Path, metavar="FILE", help="read the prices, or fit and save them there")
+    options = parser.parse_args(argv)
+    if unknown := set(options.sections) - SECTIONS.keys():
+        parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    return options
+
+
+def count(text: str, least: int = 1) -> int:
+    if int(text) < least:
+        raise argparse.ArgumentTypeError(f"{text} is too few; give at least {least}")
+    return int(text)
+
+
+def sizes(text: str) -> list[int]:
+    return sorted({count(one, ZONES) for one in text.split(",")})
+
+
+def _prices(file: Path | None) -> Prices:
+    if file and file.exists():
+        return Prices(**json.loads(file.read_text()))
+    prices = fit_prices()
+    if file:
+        file.write_text(json.dumps(asdict(prices), indent=2) + "\n")
+    return prices
+
+
+def _print_prices(prices: Prices) -> None:
+    print(
+        f"Prices in µs: send {1e6 * prices.send_s:.1f}, receive {1e6 * prices.receive_s:.1f},"
+        f" poll {1e6 * prices.poll_s:.1f}; a Python call and a kB:",
+        ", ".join(
+            f"{role} {1e6 * prices.call_s[role]:.2f} and {1e9 * prices.byte_s[role]:.1f}"
+            for role in ROLES
+        ),
+    )
+
+
+if __name__ == "__main__":
+    main()
