@@ -89,6 +89,7 @@ class CoordinatorServer(Member):
         self.requests = 0
         self.answers = ClientMetrics()
         self.leaving = False
+        self.extra_status: Callable[[], dict[str, Any]] = dict  # what the actor knows from Ray
         self.redis: RedisPort | None = None
         self.nodes_support_redis = self._nodes_watch = self.allows_absolute_ttl = False
         self._fast_path = fast_path_for(self)
@@ -291,7 +292,7 @@ class CoordinatorServer(Member):
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
-        return known | (self.redis.status() if self.redis else {})
+        return known | self.extra_status() | (self.redis.status() if self.redis else {})
 
     def metrics(self) -> dict[str, Rows]:
         machine = self.coordinator

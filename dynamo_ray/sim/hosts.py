@@ -70,7 +70,7 @@ class Host:
         self.world.start(process, self._open(process))
 
     def start_again(self) -> None:
-        if not self.up and not self.ended:
+        if not self.up and not self.ended and self.name not in self.cluster.powered_off:
             self.start()
 
     async def _open(self, process: Process) -> None:
