@@ -90,7 +90,7 @@ def restrictions(get_level: Callable[[], int]) -> Patches:
         NodeServer.announce,
         NodeServer.start_voting,
     )
-    status, begin = NodeServer.status, NodeServer.__init__
+    status, begin = NodeServer.summary, NodeServer.__init__
 
     def on_message(self: Member, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         refused = refusal(get_level(), kind, fields)
@@ -139,7 +139,7 @@ def restrictions(get_level: Callable[[], int]) -> Patches:
             {
                 "__init__": new_server,
                 "announce": lambda self, one: announce(self, published(one)),
-                "status": restricted_status,
+                "summary": restricted_status,
                 "start_voting": may_vote,
             },
         ),
