@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from cProfile import Profile
 from fractions import Fraction
+from hashlib import sha256, shake_128
 from itertools import combinations_with_replacement, groupby, product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -158,3 +161,41 @@ def test_deal_has_the_lowest_cost_of_all_possible_deals(
         assert set(takers) <= set(candidates)
         assert all(n > 0 for n in takers.values())
     assert cost(tuple(tuple(Counter(takers).elements()) for takers in dealt)) == best
+
+
+def digest_of(layouts: object) -> str:
+    return sha256(repr(layouts).encode()).hexdigest()[:16]
+
+
+def varied_cluster(seed: int) -> tuple[list[Path], list[Fraction], int, int]:
+    count, zones, machines, kinds, q, n, *draws = shake_128(b"%d" % seed).digest(200)
+    nodes = range(5 + count % 40)
+    paths = sorted(
+        (f"z{draws[i] % (1 + zones % 5)}", f"m{draws[50 + i] % (1, 3, 99)[machines % 3]}", i)
+        for i in nodes
+    )
+    weights = [Fraction((1, 1, 2, 0.1, 3.7)[draws[100 + i] % (1 + kinds % 5)]) for i in nodes]
+    return paths, weights, (7, 64, 100, 256, 1024)[q % 5], 1 + n % 5
+
+
+def large_cluster(zones: str) -> tuple[list[Path], list[Fraction], int, int]:
+    return nodes_in(*(f"{zones[i % len(zones)]}{i}" for i in range(256))), [ONE] * 256, 2048, 3
+
+
+def test_layouts_are_those_of_earlier_releases() -> None:
+    """Never update the digests: with another layout, existing clusters would lose their keys."""
+    layouts = [initial_layout(*varied_cluster(seed)) for seed in range(200)]
+    assert digest_of(layouts) == "29e6ba4ec458c091"
+
+
+@pytest.mark.parametrize(
+    ("zones", "digest"),
+    [("a", "567c97c4708bb63f"), ("abc", "d909db5a7c4a0236"), ("aaabbc", "9b137321f205b485")],
+)
+def test_large_layout_is_that_of_earlier_releases_and_takes_few_calls_per_node(
+    zones: str, digest: str
+) -> None:
+    with Profile() as profile:
+        rows = initial_layout(*large_cluster(zones))
+    assert digest_of(rows) == digest
+    assert sum(one.callcount for one in profile.getstats()) < 1000 * 256

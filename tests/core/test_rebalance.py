@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
+from cProfile import Profile
 from fractions import Fraction
+from itertools import product
+from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.claim import Path, Row, initial_layout
 from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
+from dynamo_ray.core.membership.ring import Member, claim, reclaim
 
 ONE = Fraction(1)
 
@@ -92,3 +98,58 @@ def test_settle_is_idempotent(
 ) -> None:
     once = rebalance_slots([tuple(row) for row in rows], *cluster)
     assert rebalance_slots(once, *cluster) == once
+
+
+def machines(count: int, zones: str) -> list[Member]:
+    """Return nodes on machines of their own, which take turns at the zones in `zones`."""
+    return [
+        Member(Random(i).randbytes(8), f"n{i}", zones[i % len(zones)], 1, f"m{i}")
+        for i in range(count)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("zones", "sizes", "most_lists"),
+    [
+        ("abc", range(4, 25), 30),
+        ("abc", range(6, 49, 3), 54),
+        ("abc", (6, 12, 24, 48), 96),
+        ("a", (6, 12, 24, 48), 120),
+    ],
+)
+def test_grown_ring_has_few_owner_lists_and_even_first_owners(
+    zones: str, sizes: Sequence[int], most_lists: int
+) -> None:
+    ring = claim(machines(3, zones), 1024)
+    for size in sizes:
+        before, ring = ring, reclaim(ring, machines(size, zones))
+        receivers = {b for a, b in zip(before.slots, ring.slots, strict=True) if a != b}
+        assert receivers.isdisjoint(before.slots)
+    assert len(set(map(ring.owners, range(1024)))) <= most_lists
+    assert max(Counter(ring.slots[::3]).values()) <= 1.1 * 1024 / sizes[-1]
+
+
+def test_balanced_layout_with_many_owner_lists_and_uneven_first_owners_is_not_changed() -> None:
+    rows: list[Row] = list(product(range(3), range(3, 6), range(6, 9)))
+    assert rebalance_slots(rows, nodes_in("aaabbbccc"), [ONE] * 9) == rows
+
+
+@pytest.mark.parametrize("zones", ["a", "abc"])
+@pytest.mark.parametrize("size", [128, 255, 257])
+def test_plan_for_256_nodes_is_even_and_takes_few_calls_per_slot(zones: str, size: int) -> None:
+    before = claim(machines(size, zones), 2048)
+    with Profile() as profile:
+        after = reclaim(before, machines(256, zones))
+    assert sum(one.callcount for one in profile.getstats()) < 300 * len(after.slots)
+    assert max(Counter(after.slots).values()) <= 1.1 * len(after.slots) / 256
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_owner_that_stays_in_a_partition_keeps_its_slot(seed: int) -> None:
+    """A move to a node that still owns the partition would be cancelled."""
+    rng = Random(seed)
+    before = [tuple(rng.sample(range(HOLE, 6), 3)) for _ in range(30)]
+    weights = [Fraction(rng.randint(1, 4)) for _ in range(6)]
+    after = rebalance_slots(before, nodes_in("aabbcd"), weights)
+    for old, new in zip(before, after, strict=True):
+        assert all(a == b or b not in old for a, b in zip(old, new, strict=True))

@@ -11,15 +11,19 @@ each of the zones a, b and c:
 
 A partition's cells are Q apart, and no node covers more than Q cells, so no node gets two copies of
 a partition. The same holds for zones if there are at least N of them.
+
+Every member computes this layout from the charter, so the result must never change between
+releases, not even in how ties are broken.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from itertools import groupby, pairwise
-from math import floor
+from math import floor, lcm
 
 Path = tuple[str, str, int]  # zone, machine, node
 Row = tuple[int, ...]  # the owners of one partition; the first one mints
@@ -33,9 +37,10 @@ def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -
     zones or, if there are too few zones, on different machines.
     """
     found = [Fraction(0)] * len(paths)
+    whole, _ = as_integers(weights)
 
     def fill(members: list[int], total: Fraction, level: int) -> None:
-        if level == len(paths[0]):
+        if len(members) == 1 or level == len(paths[0]):
             found[members[0]] = total
             return
         groups = [list(group) for _, group in groupby(members, lambda m: paths[m][level])]
@@ -44,7 +49,7 @@ def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -
             lows, highs = highs, [q * len({paths[m][:depth] for m in group}) for group in groups]
             if sum(highs) >= total:
                 break
-        heavy = [sum((weights[m] for m in group), Fraction(0)) for group in groups]
+        heavy = [sum(whole[m] for m in group) for group in groups]
         for group, part in zip(groups, _water_fill(total, heavy, lows, highs), strict=True):
             fill(group, part, level + 1)
 
@@ -52,21 +57,32 @@ def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -
     return found
 
 
-def _water_fill(
-    total: Fraction, weights: list[Fraction], lows: list[int], highs: list[int]
-) -> list[Fraction]:
-    def parts(rate: Fraction) -> list[Fraction]:
-        bounded = zip(weights, lows, highs, strict=True)
-        return [min(max(rate * w, Fraction(low)), Fraction(high)) for w, low, high in bounded]
+def as_integers(numbers: Sequence[Fraction]) -> tuple[list[int], int]:
+    """Return the numerators of `numbers` over their common denominator, and that denominator."""
+    unit = lcm(*{number.denominator for number in numbers})
+    return [number.numerator * (unit // number.denominator) for number in numbers], unit
 
-    rates = sorted({b / w for bs in (lows, highs) for b, w in zip(bs, weights, strict=True)})
-    at = bisect_left(rates, total, key=lambda rate: sum(parts(rate), Fraction(0)))
-    above = sum(parts(rates[at]), Fraction(0))
-    if above == total:
-        return parts(rates[at])
-    # Between two neighbouring rates no part reaches its limit, so linear interpolation is exact.
-    slope = (above - sum(parts(rates[at - 1]), Fraction(0))) / (rates[at] - rates[at - 1])
-    return parts(rates[at] - (above - total) / slope)
+
+def _water_fill(
+    total: Fraction, weights: list[int], lows: list[int], highs: list[int]
+) -> list[Fraction]:
+    groups = list(zip(weights, lows, highs, strict=True))
+    kinds = Counter(groups)
+
+    def part(rate: Fraction, weight: int, low: int, high: int) -> Fraction:
+        return min(max(rate * weight, Fraction(low)), Fraction(high))
+
+    def filled(rate: Fraction) -> Fraction:
+        return sum((count * part(rate, *kind) for kind, count in kinds.items()), Fraction(0))
+
+    rates = sorted({Fraction(limit, weight) for weight, *limits in kinds for limit in limits})
+    at = bisect_left(rates, total, key=filled)
+    rate, above = rates[at], filled(rates[at])
+    if above != total:
+        # Between two neighbouring rates no part reaches its limit, so interpolation is exact.
+        rate -= (above - total) * (rate - rates[at - 1]) / (above - filled(rates[at - 1]))
+    parts = {kind: part(rate, *kind) for kind in kinds}
+    return [parts[group] for group in groups]
 
 
 def initial_layout(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
@@ -76,7 +92,8 @@ def initial_layout(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n
     `weights`, which has the nodes' relative capacities.
     """
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
-    due = [weight * q / sum(weights) for weight in weights]
+    rate = q / sum(weights, Fraction(0))
+    due = [weight * rate for weight in weights]
     blocks = []
     for arc, ((_, row), lengths) in enumerate(zip(arcs, distribute(arcs, due), strict=True)):
         for first, length in lengths.items():
@@ -103,43 +120,92 @@ def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list
     """
     # Assign greedily, and then shift slots along augmenting paths (A to B in one group, B to C in
     # another). In the end every member is within 1 of its target, if that is possible.
-    dealt: list[dict[int, int]] = []
-    excess = [-share for share in due]
-    for units, candidates in arcs:
-        receiver = min(candidates, key=lambda member: (excess[member], member))
-        dealt.append({receiver: units})
-        excess[receiver] += units
-    while chain := _augmenting_path(arcs, dealt, excess):
-        start, end = chain[0][0], chain[-1][2]
-        half = max(1, floor((excess[start] - excess[end]) / 2))
-        units = min(half, *(dealt[arc][giver] for giver, arc, _ in chain))
-        for giver, arc, receiver in chain:
-            dealt[arc][giver] -= units
-            dealt[arc][receiver] = dealt[arc].get(receiver, 0) + units
-        excess[start] -= units
-        excess[end] += units
-    return [{member: units for member, units in each.items() if units} for each in dealt]
+    flow = _Flow(arcs, due)
+    flow.balance()
+    return [{member: units for member, units in each.items() if units} for each in flow.dealt]
 
 
-def _augmenting_path(
-    arcs: Sequence[tuple[int, Row]], dealt: list[dict[int, int]], excess: list[Fraction]
-) -> list[tuple[int, int, int]]:
-    least = min(excess)
-    for start in sorted(range(len(excess)), key=lambda member: (-excess[member], member)):
-        if excess[start] - least <= 1:
-            break
-        steps: dict[int, tuple[int, int, int]] = {}
-        queue = [start]
+class _Flow:
+    """The state of `distribute`: the slots that each node has, and to whom it could pass them."""
+
+    def __init__(self, arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> None:
+        self._arcs = arcs
+        self._excess, self._unit = as_integers([-share for share in due])
+        self._arcs_of: list[list[int]] = [[] for _ in due]
+        self.dealt: list[dict[int, int]] = []
+        for arc, (units, candidates) in enumerate(arcs):
+            receiver = min(candidates, key=self._rank)
+            self.dealt.append({receiver: units})
+            self._excess[receiver] += units * self._unit
+            self._arcs_of[receiver].append(arc)
+        self._edges = [self._edges_of(member) for member in range(len(due))]
+
+    def balance(self) -> None:
+        """Shift slots from the fullest node to the emptiest that it reaches, while that helps."""
+        ranks = sorted(map(self._rank, range(len(self._excess))))
+        settled: list[int | None] = [None] * len(ranks)
+        while ranks and ranks[-1][0] - ranks[0][0] > self._unit:
+            most, start = ranks[bisect_left(ranks, (ranks[-1][0], 0))]
+            parents = settled.copy()
+            reached = self._search(start, ranks[0][1], parents)
+            least, end = next(rank for rank in ranks if parents[rank[1]] is not None)
+            is_useful = most - least > self._unit
+            for member in (start, end) if is_useful else reached:
+                del ranks[bisect_left(ranks, self._rank(member))]
+            if is_useful:
+                self._augment(start, end, parents)
+                insort(ranks, self._rank(start))
+                insort(ranks, self._rank(end))
+            else:
+                # No path leaves these nodes, and no later start is full enough to give to them.
+                for member in reached:
+                    settled[member] = member
+
+    def _rank(self, member: int) -> tuple[int, int]:
+        return self._excess[member], member
+
+    def _edges_of(self, giver: int) -> dict[int, int]:
+        """Map each node that could take a slot of `giver` to the first group in which it could."""
+        edges: dict[int, int] = {}
+        for arc in self._arcs_of[giver]:
+            for receiver in self._arcs[arc][1]:
+                if receiver != giver and receiver not in edges:
+                    edges[receiver] = arc
+        return edges
+
+    def _search(self, start: int, goal: int, parents: list[int | None]) -> list[int]:
+        """Search breadth first until `goal` is found. Fill in `parents`, and return the nodes."""
+        parents[start], queue, edges = start, [start], self._edges
         for giver in queue:
-            for arc, (_, candidates) in enumerate(arcs):
-                if dealt[arc].get(giver):
-                    new = [m for m in candidates if m != start and m not in steps]
-                    steps.update((receiver, (giver, arc, receiver)) for receiver in new)
-                    queue += new
-        end = min(queue, key=lambda member: (excess[member], member))
-        if excess[start] - excess[end] > 1:
-            chain = [steps[end]]
-            while chain[0][0] != start:
-                chain.insert(0, steps[chain[0][0]])
-            return chain
-    return []
+            if giver == goal:
+                break
+            for receiver in edges[giver]:
+                if parents[receiver] is None:
+                    parents[receiver] = giver
+                    queue.append(receiver)
+        return queue
+
+    def _augment(self, start: int, end: int, parents: list[int | None]) -> None:
+        path, receiver = [], end
+        while receiver != start:
+            giver = parents[receiver]
+            assert giver is not None
+            path.append((giver, self._edges[giver][receiver], receiver))
+            receiver = giver
+        half = max(1, (self._excess[start] - self._excess[end]) // (2 * self._unit))
+        units = min(half, *[self.dealt[arc][giver] for giver, arc, _ in path])
+        changed = set()
+        for giver, arc, receiver in reversed(path):
+            dealt = self.dealt[arc]
+            dealt[giver] -= units
+            dealt[receiver] = dealt.get(receiver, 0) + units
+            if not dealt[giver]:
+                self._arcs_of[giver].remove(arc)
+                changed.add(giver)
+            if dealt[receiver] == units:
+                insort(self._arcs_of[receiver], arc)
+                changed.add(receiver)
+        for member in changed:
+            self._edges[member] = self._edges_of(member)
+        self._excess[start] -= units * self._unit
+        self._excess[end] += units * self._unit

@@ -8,18 +8,28 @@ the number of slots that it should own, given its weight. There are four steps:
     relieve   move slots from nodes above their share to nodes below it
     shift     if no single move helps, move slots along a chain (A gives to B, B gives to C)
 
+Usually many slots would do for a move. Requests are batched by owner list, so a node prefers slots
+whose other owners it already shares partitions with. It also takes equally many at each position of
+the list, because the first owner has more work. Neither preference ever causes a move.
+
 With many nodes this takes tenths of a second, so do not call it while serving a request.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from fractions import Fraction
+from itertools import islice
 
-from dynamo_ray.core.membership.claim import Path, Row, distribute, shares
+from dynamo_ray.core.membership.claim import Path, Row
+from dynamo_ray.core.membership.layout import HOLE as HOLE
+from dynamo_ray.core.membership.layout import Layout, nodes_in, partners_in, with_owner
 
-HOLE = -1  # marks a slot without an owner in a row
-Move = tuple[list[int], int, int]  # row, copy, taker
+# A step compares about this many candidates in all, but at least MIN_CANDIDATES for each choice.
+CANDIDATES = 60_000
+MIN_CANDIDATES = 16
+Move = tuple[int, int, int]  # partition, copy, taker
+Candidate = tuple[int, Row]  # a giver, and its partners in some of its slots
 
 
 def rebalance_slots(
@@ -31,133 +41,191 @@ def rebalance_slots(
     owners as node numbers, and the result has the same form. `paths[n]` is the (zone, machine,
     node) of node n, and `weights[n]` is its weight.
     """
-    layout = _Layout(rows, paths, weights)
-    for copy in range(len(rows[0])):
-        layout.fill(copy)
-    layout.spread()
-    excess, at = layout.excess, layout.excess_at
-    # Serve members that are at least one slot short first. Spread their new slots evenly over the
-    # positions in a row, so that a new node does not become the first owner of all its partitions.
-    for wanted in (
-        lambda giver, taker, copy: excess[taker] <= -1 and at[copy][giver] > 0 > at[copy][taker],
-        lambda giver, taker, copy: excess[taker] <= -1,
-        lambda giver, taker, copy: excess[giver] >= 1,
-    ):
-        while layout.relieve(wanted):
+    layout = Layout(rows, paths, weights)
+    _fill(layout)
+    while _vacate_crowded(layout):
+        _fill(layout)
+    # The least surplus of a giver and deficit of a taker. One of them must be a whole slot off its
+    # share, and it takes fewer moves if both are.
+    limits = (layout.unit, layout.unit), (1, layout.unit), (layout.unit, 1)
+    for surplus, deficit in limits:
+        while _shift(layout, surplus, deficit, may_add_moves=False):
             pass
-    while layout.shift():
+        _Relief(layout, layout.nodes, surplus, deficit).run()
+    while any(_shift(layout, *limit, may_add_moves=True) for limit in limits):
         pass
-    return [tuple(row) for row in layout.rows]
+    for partition in range(len(rows)):
+        for copy in layout.copies:
+            _even_first_owners(layout, partition, copy)
+    return list(map(_keep_positions, rows, layout.rows))
 
 
-class _Layout:
-    def __init__(
-        self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
-    ) -> None:
-        self.rows = [list(row) for row in rows]
-        self.copies = range(len(rows[0]))
-        self.paths = paths
-        due = shares(paths, weights, len(rows), len(self.copies))
-        self.excess = [-share for share in due]
-        self.excess_at = [[-share / len(self.copies) for share in due] for _ in self.copies]
-        for row in rows:
-            for copy, member in enumerate(row):
-                self._count(member, copy, +1)
+def _fill(layout: Layout) -> None:
+    for deficit in (layout.unit, 1):
+        _Relief(layout, [HOLE], 1, deficit).run()
+    while layout.held[HOLE]:
+        partners, ((row, copy), *_) = next(iter(layout.held[HOLE].items()))
+        taker = min(nodes_in(layout.takers(partners)), key=layout.excess.__getitem__)
+        layout.move(layout.partitions[row][0], copy, taker)
 
-    def fill(self, copy: int) -> None:
-        holes: dict[Row, list[list[int]]] = {}
-        for row in self.rows:
-            if row[copy] == HOLE:
-                holes.setdefault(tuple(row), []).append(row)
-        arcs = [(len(same), self._least_crowded(row, copy)) for row, same in holes.items()]
-        dealt = distribute(arcs, [-excess for excess in self.excess])
-        for same, takers in zip(holes.values(), dealt, strict=True):
-            for taker, units in takers.items():
-                for _ in range(units):
-                    self._move(same.pop(), copy, taker)
 
-    def spread(self) -> None:
-        for row in self.rows:
-            while True:
-                crowds = [
-                    (self._crowd(row, c, row[c]), self.excess[row[c]], c) for c in self.copies
-                ]
-                crowd, _, copy = max(crowds)
-                free = self._least_crowded(row, copy)
-                if crowd == 0 or not free or self._crowd(row, copy, free[0]) >= crowd:
-                    break
-                self._move(row, copy, min(free, key=lambda m: (self.excess[m], m)))
+def _vacate_crowded(layout: Layout) -> bool:
+    """Vacate one slot of each partition that could be spread wider. Return whether any was."""
+    for row, partitions in list(layout.partitions.items()):
+        machines = [layout.paths[node][:2] for node in row]
+        crowded = [c for c in layout.copies if not layout.takers(partners_in(row, c)) >> row[c] & 1]
+        for partition in partitions.copy() if crowded else ():
+            *_, copy = max((machines.count(machines[c]), layout.excess[row[c]], c) for c in crowded)
+            layout.move(partition, copy, HOLE)
+    return bool(layout.held[HOLE])
 
-    def relieve(self, wanted: Callable[[int, int, int], bool]) -> bool:
-        moved = False
-        for copy in self.copies:
-            for row in self.rows:
-                if self.excess[giver := row[copy]] > 0:
-                    crowd = self._crowd(row, copy, giver)
-                    for taker in self._receivers(giver):
-                        if taker not in row and wanted(giver, taker, copy):
-                            if self._crowd(row, copy, taker) <= crowd:
-                                self._move(row, copy, taker)
-                                moved = True
-                                break
-        return moved
 
-    def shift(self) -> bool:
-        """Even out the nodes' slot counts by one chain of moves. Return False if no chain helps."""
-        held: list[list[tuple[list[int], int]]] = [[] for _ in self.paths]
-        for row in self.rows:
-            for copy, member in enumerate(row):
-                held[member].append((row, copy))
-        for start in sorted(range(len(held)), key=lambda m: (-self.excess[m], m)):
-            chains = self._chains(start, held)
-            end = min(chains, key=lambda m: (self.excess[m], m))
-            most, least = self.excess[start], self.excess[end]
-            if most > 0 > least and (most >= 1 or least <= -1) and most - least > 1:
-                for row, copy, taker in chains[end]:
-                    self._move(row, copy, taker)
-                return True
-        return False
+def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
+    """Exchange a slot's move for another between the same nodes, if that evens out first owners."""
+    row, firsts = layout.rows[partition], layout.excess_at[0]
+    giver, taker = layout.before[partition][copy], row[copy]
+    gap = firsts[giver] - firsts[taker] if copy else firsts[taker] - firsts[giver]
+    if gap < 3 * layout.unit or giver == HOLE:  # a smaller gap is not worth a new owner list
+        return
+    if not layout.takers(partners_in(row, copy)) >> giver & 1:
+        return
+    others = [
+        (_scatter(layout, taker, giver, partners), other, at)
+        for partners, slots in layout.held[giver].items()
+        for other, at in slots
+        if (at == 0) != (copy == 0) and layout.takers(partners) >> taker & 1
+    ]
+    if others:
+        _, other, at = min(others)
+        layout.move(layout.partitions[other][0], at, taker)
+        layout.move(partition, copy, giver)
 
-    def _chains(
-        self, start: int, held: Sequence[Sequence[tuple[list[int], int]]]
-    ) -> dict[int, list[Move]]:
-        chains: dict[int, list[Move]] = {start: []}
-        queue = [start]
-        for giver in queue:
-            for row, copy in held[giver]:
-                new = [m for m in range(len(held)) if m not in chains and m not in row]
-                if new:
-                    most = self._crowd(row, copy, giver)
-                    for taker in new:
-                        if self._crowd(row, copy, taker) <= most:
-                            chains[taker] = [*chains[giver], (row, copy, taker)]
-                            queue.append(taker)
-        return chains
 
-    def _receivers(self, giver: int) -> list[int]:
-        most = min(self.excess[giver] - 1, Fraction(0))
-        able = [(lack, member) for member, lack in enumerate(self.excess) if lack < most]
-        return [member for _, member in sorted(able)]
+def _scatter(layout: Layout, taker: int, giver: int, partners: Row) -> int:
+    """Return how many more partitions `partners` share with `giver` than with `taker`."""
+    old, new = layout.shared[giver], layout.shared[taker]
+    return sum([old[node] - new.get(node, 0) for node in partners])
 
-    def _move(self, row: list[int], copy: int, taker: int) -> None:
-        self._count(row[copy], copy, -1)
-        self._count(taker, copy, +1)
-        row[copy] = taker
 
-    def _count(self, member: int, copy: int, change: int) -> None:
-        if member != HOLE:
-            self.excess[member] += change
-            self.excess_at[copy][member] += change
+def _keep_positions(before: Row, after: Row) -> Row:
+    """Reorder `after` so that the owners that stay keep their slots."""
+    new = (node for node in after if node not in before)
+    return tuple(node if node in after else next(new) for node in before)
 
-    def _least_crowded(self, row: Sequence[int], copy: int) -> Row:
-        free = [member for member in range(len(self.paths)) if member not in row]
-        crowds = [self._crowd(row, copy, member) for member in free]
-        return tuple(m for m, crowd in zip(free, crowds, strict=True) if crowd == min(crowds))
 
-    def _crowd(self, row: Sequence[int], copy: int, member: int) -> int:
-        # 2 if `member` shares a machine with another owner in `row`, 1 if only a zone, else 0.
-        others = [self.paths[m] for c, m in enumerate(row) if c != copy and m != HOLE]
-        zone, machine, _ = self.paths[member]
-        if any(other[:2] == (zone, machine) for other in others):
-            return 2
-        return int(any(other[0] == zone for other in others))
+class _Relief:
+    """Direct moves from `givers` with at least `surplus` to nodes that lack at least `deficit`."""
+
+    def __init__(self, layout: Layout, givers: Sequence[int], surplus: int, deficit: int) -> None:
+        self._layout, self._surplus, self._deficit = layout, surplus, deficit
+        # The last ones are tried first: those whose partitions have begun to split up.
+        ordered = sorted(givers, key=lambda node: len(layout.held[node]))
+        self._givers = {node: None for node in ordered if layout.excess[node] >= surplus}
+        self._takers = [node for node in layout.nodes if layout.excess[node] <= -deficit]
+        moves = -sum(layout.excess[node] // layout.unit for node in self._takers)
+        self._sample = max(MIN_CANDIDATES, CANDIDATES // (2 * moves + 1))
+
+    def run(self) -> None:
+        # The takers take turns, so that nodes that join together can take the same partitions.
+        takers = sorted(self._takers, key=self._layout.excess.__getitem__)
+        while takers and self._givers:
+            takers = [taker for taker in takers if self._take(taker)]
+
+    def _take(self, taker: int) -> bool:
+        """Give `taker` the slots of the best candidate. Return whether it needs another turn."""
+        layout = self._layout
+        found = {*islice(self._near(taker), self._sample), *islice(self._any(taker), self._sample)}
+        if not found:
+            return False
+        giver, partners = min(found, key=lambda candidate: self._cost(taker, *candidate))
+        for partner in partners:
+            if partner in self._givers:
+                self._givers[partner] = self._givers.pop(partner)
+        least_uneven = self._best_slot(taker, giver, partners)[0]
+        while giver in self._givers and partners in layout.held[giver]:
+            uneven, _, _, row, copy = self._best_slot(taker, giver, partners)
+            if uneven > least_uneven:
+                break
+            layout.move(layout.partitions[row][0], copy, taker)
+            if layout.excess[giver] < self._surplus:
+                del self._givers[giver]
+            if layout.excess[taker] > -self._deficit:
+                return False
+        return True
+
+    def _near(self, taker: int) -> Iterator[Candidate]:
+        """Yield the candidates in partitions of the taker's closest partners."""
+        layout, shared = self._layout, self._layout.shared[taker]
+        for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
+            for giver in reversed(layout.shared[partner]):
+                if giver in self._givers:
+                    yield from (one for one in self._from(giver, taker) if partner in one[1])
+
+    def _any(self, taker: int) -> Iterator[Candidate]:
+        for giver in reversed(self._givers):
+            yield from self._from(giver, taker)
+
+    def _from(self, giver: int, taker: int) -> Iterator[Candidate]:
+        layout = self._layout
+        if layout.takers_from(giver) >> taker & 1:
+            for partners in reversed(layout.held[giver]):
+                if layout.takers(partners) >> taker & 1:
+                    yield giver, partners
+
+    def _cost(self, taker: int, giver: int, partners: Row) -> tuple[object, ...]:
+        layout = self._layout
+        uneven, _, skew, row, copy = self._best_slot(taker, giver, partners)
+        scatter = _scatter(layout, taker, giver, partners)
+        return uneven, scatter, skew, -layout.excess[giver], row, copy
+
+    def _best_slot(self, taker: int, giver: int, partners: Row) -> tuple[int, bool, int, Row, int]:
+        layout, slots = self._layout, []
+        owes_firsts = layout.excess_at[0][giver] - layout.excess[giver] >= layout.unit
+        for row, copy in layout.held[giver][partners]:
+            at = layout.excess_at[copy]
+            uneven = (at[giver] <= 0 or (copy > 0 and owes_firsts)) + (at[taker] >= 0)
+            is_new = with_owner(row, copy, taker) not in layout.partitions
+            slots.append((uneven, is_new, at[taker] - at[giver], row, copy))
+        return min(slots)
+
+
+def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> bool:
+    """Pass one slot along a chain, from a node with `surplus` to one with `deficit`.
+
+    Return False if there is no such chain. Passing on a slot that moves anyway adds no move, so the
+    breadth-first search tries those slots first.
+    """
+    chains: dict[int, list[Move]] = {n: [] for n in layout.nodes if layout.excess[n] >= surplus}
+    goals = sum(1 << node for node in layout.nodes if layout.excess[node] <= -deficit)
+    unseen = sum(1 << node for node in layout.nodes if node not in chains)
+    free, costly = list(chains), list(chains)
+    while goals and (free or (costly and may_add_moves)):
+        only_moved = bool(free)
+        giver = (free or costly).pop(0)
+        for partners, slots in layout.held[giver].items():
+            takers = layout.takers(partners) & unseen
+            if takers and (slot := _next_slot(layout, slots, chains[giver], only_moved)):
+                if takers & goals:
+                    end = min(nodes_in(takers & goals), key=layout.excess.__getitem__)
+                    for move in (*chains[giver], (*slot, end)):
+                        layout.move(*move)
+                    return True
+                unseen ^= takers
+                for taker in nodes_in(takers):
+                    chains[taker] = [*chains[giver], (*slot, taker)]
+                    free.append(taker)
+                    costly.append(taker)
+    return False
+
+
+def _next_slot(
+    layout: Layout, slots: list[tuple[Row, int]], chain: list[Move], only_moved: bool
+) -> tuple[int, int] | None:
+    """Return the (partition, copy) of one of `slots` with which `chain` can continue."""
+    # Two moves in one partition could each be allowed, and yet put two copies into one zone.
+    used = {partition for partition, _, _ in chain}
+    for row, copy in slots:
+        for partition in layout.partitions[row]:
+            if partition not in used and not (only_moved and row[copy] in layout.before[partition]):
+                return partition, copy
+    return None

@@ -1,0 +1,130 @@
+"""A slot assignment that is being rebalanced, with the indexes that rebalance.py needs.
+
+Nodes are numbers, and a set of nodes is an integer with one bit for each. The *partners* in a slot
+are the partition's other owners.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from functools import reduce
+from operator import or_
+
+from dynamo_ray.core.membership.claim import Path, Row, as_integers, shares
+
+HOLE = -1  # marks a slot without an owner in a row
+
+
+def nodes_in(bits: int) -> Iterator[int]:
+    while bits:
+        lowest = bits & -bits
+        yield lowest.bit_length() - 1
+        bits ^= lowest
+
+
+def partners_in(row: Row, copy: int) -> Row:
+    return tuple(sorted([node for node in row if node != row[copy] and node != HOLE]))
+
+
+def with_owner(row: Row, copy: int, node: int) -> Row:
+    return (*row[:copy], node, *row[copy + 1 :])
+
+
+class Layout:
+    """The owners of each partition. Lists with an entry for each node end with one for `HOLE`."""
+
+    def __init__(
+        self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
+    ) -> None:
+        self.before, self.rows, self.paths = rows, list(rows), paths
+        self.nodes, self.copies = range(len(paths)), range(len(rows[0]))
+        due, unit = as_integers(shares(paths, weights, len(rows), len(self.copies)))
+        due.append(0)
+        self.unit = unit * len(self.copies)
+        """The value of one slot in `excess` and `excess_at`."""
+        self.excess = [-share * len(self.copies) for share in due]
+        """How far each node is above its share."""
+        self.excess_at = [[-share for share in due] for _ in self.copies]
+        """The same for each position in a row."""
+        self.partitions: dict[Row, list[int]] = {}
+        """The partitions that have each row."""
+        self.held: list[dict[Row, list[tuple[Row, int]]]] = [{} for _ in due]
+        """Each node's distinct slots as (row, copy), by their partners."""
+        self.shared: list[dict[int, int]] = [{} for _ in due]
+        """How many partitions each node has in common with each other."""
+        self._takers: dict[Row, int] = {}
+        self._takers_from: dict[int, int] = {}
+        self._neighbours = [_neighbours(paths, depth) for depth in (1, 2)]
+        self._neighbours.append([1 << node for node in self.nodes])
+        for partition, row in enumerate(rows):
+            self._add(partition, row)
+        for row, count in Counter(rows).items():
+            self._count(row, count)
+
+    def takers(self, partners: Row) -> int:
+        """Return the nodes that may own a partition together with `partners`.
+
+        These are the nodes in other zones, failing that on other machines, failing that all others.
+        """
+        found = self._takers.get(partners, 0)
+        if not found:
+            for neighbours in self._neighbours:
+                near = reduce(or_, [neighbours[node] for node in partners], 0)
+                if found := (1 << len(self.nodes)) - 1 - near:
+                    break
+            self._takers[partners] = found
+        return found
+
+    def takers_from(self, giver: int) -> int:
+        """Return the nodes that may take any slot of `giver`."""
+        if giver not in self._takers_from:
+            self._takers_from[giver] = reduce(or_, map(self.takers, self.held[giver]), 0)
+        return self._takers_from[giver]
+
+    def move(self, partition: int, copy: int, taker: int) -> None:
+        old = self.rows[partition]
+        new = self.rows[partition] = with_owner(old, copy, taker)
+        self._remove(partition, old)
+        self._count(old, -1)
+        self._add(partition, new)
+        self._count(new, +1)
+
+    def _add(self, partition: int, row: Row) -> None:
+        if row not in self.partitions:
+            self.partitions[row] = []
+            for copy, node in enumerate(row):
+                self.held[node].setdefault(partners_in(row, copy), []).append((row, copy))
+                self._takers_from.pop(node, None)
+        self.partitions[row].append(partition)
+
+    def _remove(self, partition: int, row: Row) -> None:
+        self.partitions[row].remove(partition)
+        if not self.partitions[row]:
+            del self.partitions[row]
+            for copy, node in enumerate(row):
+                held, partners = self.held[node], partners_in(row, copy)
+                held[partners].remove((row, copy))
+                if not held[partners]:
+                    del held[partners]
+                    self._takers_from.pop(node, None)
+
+    def _count(self, row: Row, change: int) -> None:
+        for copy, node in enumerate(row):
+            self.excess[node] += change * self.unit
+            self.excess_at[copy][node] += change * self.unit
+            shared = self.shared[node]
+            for other in row:
+                if other != node:
+                    shared[other] = shared.get(other, 0) + change
+                    if not shared[other]:
+                        del shared[other]
+
+
+def _neighbours(paths: Sequence[Path], depth: int) -> list[int]:
+    """Return for each node the nodes in its zone (`depth` 1) or on its machine (2)."""
+    places = defaultdict[object, int](int)
+    for node, path in enumerate(paths):
+        places[path[:depth]] |= 1 << node
+    return [places[path[:depth]] for path in paths]
