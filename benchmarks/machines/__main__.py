@@ -14,15 +14,19 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+from benchmarks.machines.clients import clients
 from benchmarks.machines.fitting import fit_prices
+from benchmarks.machines.large import large
 from benchmarks.machines.light_load import join, moves, silent, zones
 from benchmarks.machines.meters import ROLES, Measured, Priced, Prices
+from benchmarks.machines.real import real
 from benchmarks.machines.shape import ZONES
 from benchmarks.machines.throughput import control, curve, dead, gains, grown, two
 from benchmarks.machines.trial import Trial
 
 SECTIONS = {
-    one.__name__: one for one in (control, two, curve, grown, dead, silent, join, zones, moves)
+    one.__name__: one
+    for one in (control, two, curve, grown, dead, silent, join, zones, moves, large, clients, real)
 }
 DEFAULT_SECTIONS = "control", "two", "curve"
 METERS = {"priced": Priced, "measured": Measured}

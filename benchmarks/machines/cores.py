@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, TypeVar
 
-from benchmarks.machines.meters import COORDINATOR, NODE, ROLES, Meter
+from benchmarks.machines.meters import CLIENT, COORDINATOR, NODE, ROLES, Meter
 from benchmarks.machines.network import SAME_ZONE_S, Chunk, CoreStream, ZonedNetwork
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.virtual.computers import Computer
@@ -36,6 +36,7 @@ class ModelError(RuntimeError):
 class Usage:
     busy_s: float = 0.0
     longest_stall_s: float = 0.0  # the longest iteration of the event loop
+    for_clients_s: float = 0.0  # the steps that read from a client
     writes: int = 0  # to sockets
 
 
@@ -169,7 +170,10 @@ class Core(Process):
         readable, self.readable = self.readable, {}
         callbacks = len(self.ready)
         for stream in readable:
+            before = model.now
             self._step(meter, CoreStream.read, stream, stream.unread_bytes)
+            if stream.other.process.role == CLIENT:
+                self.usage.for_clients_s += model.now - before
         self._flush(meter)
         for _ in range(callbacks):
             self._step(meter, model.execute, self.ready.popleft(), 0)

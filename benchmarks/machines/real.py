@@ -1,0 +1,196 @@
+"""The section that checks the model against real processes on loopback sockets.
+
+The processes share this machine's cores, so their throughput says nothing. But with a core each,
+the busiest member would limit it, by its processor time per operation of the whole cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import multiprocessing
+import os
+import socket
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple
+
+from benchmarks.machines.cluster import VALUE_BYTES, keys_for
+from benchmarks.machines.load import Callers, Latencies
+from benchmarks.machines.meters import COORDINATOR, NODE
+from benchmarks.machines.shape import charter_of, open_client, seeds_of
+from benchmarks.machines.throughput import of_new_cluster
+from benchmarks.machines.trial import Trial, print_head, print_row, shown
+from dynamo_ray import runtime
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.pool import coordinator_of
+from dynamo_ray.server.coordinator import open_coordinator
+from dynamo_ray.server.node import open_node
+from dynamo_ray.wire.event_loop import new_event_loop
+
+SETTLE_S, IDLE_S, LOAD_S = 4.0, 3.0, 10.0
+REPLY_S = 180.0
+
+
+class Costs(NamedTuple):
+    """Microseconds of processor time per operation of the cluster."""
+
+    busiest: float
+    members: float
+
+    @classmethod
+    def of(cls, busy_s: list[float], operations: int) -> Costs:
+        return cls(1e6 * max(busy_s) / operations, 1e6 * sum(busy_s) / operations)
+
+
+def real(trial: Trial) -> None:
+    """Real processes on real sockets, beside the model: processor time per operation"""
+    if sys.platform != "linux":
+        print("skipped: each machine needs a loopback address of its own, as on Linux")
+        return
+    columns = "busiest member, µs", "gain", "all members, µs"
+    print_head("machines", *(f"{one}: real, model" for one in columns), "real operations", "failed")
+    before: tuple[Costs, ...] = ()
+    for machines in trial.sizes(3, 6, 12):
+        busy_s, operations, failed = _run_processes(trial, machines)
+        model = of_new_cluster(trial, machines)
+        both = (
+            Costs.of(busy_s, operations),
+            Costs.of(model.busy_s[NODE] + model.busy_s[COORDINATOR], model.latencies.count),
+        )
+        busiest, members = zip(*both, strict=True)
+        gains = [old.busiest / new.busiest for old, new in zip(before, both, strict=False)]
+        pairs = (", ".join(map(shown, pair)) for pair in (busiest, gains, members))
+        print_row(machines, *pairs, operations, failed)
+        before = both
+
+
+def _run_processes(trial: Trial, machines: int) -> tuple[list[float], int, int]:
+    """Return each member's processor time under load, the operations, and how many failed."""
+    charter, secret = charter_of(machines), os.urandom(32)
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        programs = [Program(charter, secret, index) for index in range(machines)]
+        nodes, coordinators, clients = (
+            [stack.enter_context(closing(Child(one))) for one in programs] for _ in range(3)
+        )
+        members = nodes + coordinators
+        view = View().with_records(_call(nodes, "start_node", folder))
+        view = view.with_records(_call(coordinators, "start_coordinator", view))
+        _call(members, "learn", view)
+        _call(clients, "fill", view)
+        time.sleep(SETTLE_S)
+        idle, *_ = _watch(members, [], IDLE_S)
+        _call(clients, "start_load", view, trial.clients, trial.callers)
+        time.sleep(SETTLE_S)
+        loaded, seconds, operations, failed = _watch(members, clients, LOAD_S)
+    # On shared cores the load takes far longer, so heartbeats would weigh far too much.
+    return [(a - b) * seconds for a, b in zip(loaded, idle, strict=True)], operations, failed
+
+
+def _watch(
+    members: list[Child], clients: list[Child], for_s: float
+) -> tuple[list[float], float, int, int]:
+    """Return the members' shares of a core, the seconds, the operations and the failures."""
+    _call(members + clients, "take_usage")
+    began = time.monotonic()
+    time.sleep(for_s)
+    busy_s, operations, failed = zip(*_call(members + clients, "take_usage"), strict=True)
+    seconds = time.monotonic() - began
+    return [one / seconds for one in busy_s[: len(members)]], seconds, sum(operations), sum(failed)
+
+
+def _call(children: list[Child], method: str, *arguments: object) -> list[Any]:
+    """Call a method of each child's program, all at once, and return the results."""
+    for child in children:
+        child.pipe.send((method, arguments))
+    return [child.pipe.recv() for child in children]
+
+
+class Child:
+    """A process that runs a program."""
+
+    def __init__(self, program: Program) -> None:
+        context = multiprocessing.get_context("spawn")
+        self.pipe, other = context.Pipe()
+        self._process = context.Process(target=program.serve, args=(other,), daemon=True)
+        self._process.start()
+        other.close()
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.join()
+        self.pipe.close()
+
+
+class Program:
+    """Runs the node, the coordinator or the clients of one machine."""
+
+    def __init__(self, charter: Charter, secret: bytes, index: int) -> None:
+        self._charter, self._secret, self._index = charter, secret, index
+        self._node, self._host = charter.members[index], f"127.0.1.{index + 1}"
+        self._keys = keys_for(len(charter.members))
+        self._callers = Callers(self._keys, bytes(VALUE_BYTES))
+        self._used_s = 0.0
+
+    def serve(self, pipe: Connection) -> None:
+        logging.disable(logging.WARNING)
+        runtime.connect = self._connect
+        loop = new_event_loop()
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+        with suppress(EOFError):  # the parent has ended
+            while True:
+                method, arguments = pipe.recv()
+                work = getattr(self, method)(*arguments)
+                pipe.send(asyncio.run_coroutine_threadsafe(work, loop).result(REPLY_S))
+
+    async def start_node(self, folder: str) -> MemberRecord:
+        node, secrets = self._node, [self._secret]
+        self._server = await open_node(
+            self._charter, secrets, node, f"{folder}/{node.name}", self._host, View()
+        )
+        return self._server.record
+
+    async def start_coordinator(self, view: View) -> MemberRecord:
+        node, name = self._node, coordinator_of(self._node.name)
+        self._server = await open_coordinator(
+            self._charter, [self._secret], name, self._host, view, 0, node.zone, node.machine
+        )
+        return self._server.record
+
+    async def learn(self, view: View) -> None:
+        self._server.learn(view)
+        gc.freeze()  # as in actors/hosting.py
+        gc.set_threshold(50_000, 20, 50)
+
+    async def fill(self, view: View) -> None:
+        client = await open_client(seeds_of(view), self._secret)
+        keys = self._keys[self._index :: len(self._charter.members)]
+        await client.put_many(dict.fromkeys(keys, bytes(VALUE_BYTES)), timeout_s=10.0)
+        await client.close()
+
+    async def start_load(self, view: View, count: int, callers: int) -> None:
+        clients = [await open_client(seeds_of(view), self._secret) for _ in range(count)]
+        self._load = asyncio.gather(*(self._callers.closed_loop(one, callers) for one in clients))
+
+    async def take_usage(self) -> tuple[float, int, int]:
+        """Return the processor time, the operations and the failures since the last call."""
+        before_s, self._used_s = self._used_s, time.process_time()
+        ended, self._callers.latencies = self._callers.latencies, Latencies()
+        return self._used_s - before_s, ended.count, ended.failed
+
+    async def _connect(self, host: str, port: int) -> socket.socket:
+        """Connect from this machine's address, by which a client finds its zone."""
+        with ExitStack() as on_failure:
+            end = on_failure.enter_context(socket.socket())
+            end.setblocking(False)
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            end.bind((self._host, 0))
+            await asyncio.get_running_loop().sock_connect(end, (host, port))
+            on_failure.pop_all()
+        return end
