@@ -19,6 +19,7 @@ from benchmarks.machines.fitting import fit_prices
 from benchmarks.machines.large import large
 from benchmarks.machines.light_load import join, moves, silent, zones
 from benchmarks.machines.meters import ROLES, Measured, Priced, Prices
+from benchmarks.machines.picture import LINES, svg_of
 from benchmarks.machines.real import real
 from benchmarks.machines.shape import ZONES
 from benchmarks.machines.throughput import control, curve, dead, gains, grown, two
@@ -50,6 +51,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     for name in options.sections:
         print(f"\n## {name}\n\n{SECTIONS[name].__doc__}\n", flush=True)
         results[name] = SECTIONS[name](trial)
+    if options.svg:
+        options.svg.write_text(svg_of({name: results[name] for name in LINES if name in results}))
     if len(points := results.get("curve", {})) > 1:
         print(
             f"\nIn the model, from {min(points)} to {max(points)} machines, the smallest gain per"
@@ -74,9 +77,12 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--seed", type=int, default=Trial.seed)
     add("--meter", choices=METERS, help="charge counted work, or the processor time that it took")
     add("--prices", type=Path, metavar="FILE", help="read the prices, or fit and save them there")
+    add("--svg", type=Path, metavar="FILE", help="draw the sections curve, two and control")
     options = parser.parse_args(argv)
     if unknown := set(options.sections) - SECTIONS.keys():
         parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    if options.svg and "curve" not in options.sections:
+        parser.error("--svg draws the section curve; add that section")
     return options
 
 
