@@ -34,7 +34,7 @@ def large(trial: Trial) -> None:
         charter = charter_of(nodes)
         ring, ring_s = _timed(charter.ring)
         joins[charter], join_s = _timed(plan, ring, [member_of(nodes)])
-        _, leave_s = _timed(plan, joins[charter].after, (), [ring.members[1].name])
+        _, leave_s = _timed(plan, joins[charter].after, (), [charter.members[1].name])
         share = max(Counter(ring.slots).values()) * nodes / len(ring.slots)
         print_row(nodes, ring.partitions, ring_s, join_s, leave_s, share)
     print()
@@ -58,7 +58,7 @@ def _among_stubs(model: Model, charter: Charter, role: str, join: Plan) -> tuple
     nodes = [record_of(one) for one in charter.members]
     records = [*nodes, *map(_coordinator_beside, nodes)]
     shared = SharedView(View().with_records(records))
-    joining = record_of(join.after.members[-1])
+    joining = record_of(member_of(len(nodes)))
     # All members connect to a node, but none to a coordinator.
     stubs = {
         model.spawn("stub", record.host, record.zone): Stub(charter, record, shared)
