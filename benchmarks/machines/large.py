@@ -17,6 +17,7 @@ from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import Plan, plan
 from dynamo_ray.core.membership.pool import coordinator_of
+from dynamo_ray.core.membership.ring import _first_ring
 from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node import open_node
@@ -32,6 +33,7 @@ def large(trial: Trial) -> None:
     joins = {}
     for nodes in trial.sizes(256, 1000):
         charter = charter_of(nodes)
+        _first_ring.cache_clear()
         ring, ring_s = _timed(charter.ring)
         joins[charter], join_s = _timed(plan, ring, [member_of(nodes)])
         _, leave_s = _timed(plan, joins[charter].after, (), [charter.members[1].name])
@@ -92,6 +94,7 @@ def _among_stubs(model: Model, charter: Charter, role: str, join: Plan) -> tuple
 
 
 def _start(model: Model, charter: Charter, role: str, view: View) -> tuple[Core, Member]:
+    _first_ring.cache_clear()  # a new process has to compute it
     first = charter.members[0]
     host, name = first.machine, coordinator_of(first.name)
     core = model.spawn(role, host, first.zone)
