@@ -125,7 +125,7 @@ def _start(
     if ray_address:
         from dynamo_ray.cluster import lifecycle
 
-        render.log(_plan(name, shape.arguments(lifecycle.machines(ray_address)), folder))
+        render.log(_plan(name, lifecycle.planned(shape.arguments(), folder, ray_address), folder))
     else:
         render.log(_plan(name, shape.arguments(), folder))
         check_not_running(folder, name)
@@ -177,6 +177,7 @@ def _normalised(address: str) -> str:
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     from dynamo_ray.cluster.directory import check_start, encryption_in, redis_port_in
+    from dynamo_ray.core.membership.machines import one_machine_notice
 
     arguments = arguments.plain()
     charter = check_start(folder, name, arguments)
@@ -200,7 +201,8 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
             "\neach key is on one node only, and this cannot change; for copies start a new "
             "cluster with 3 nodes"
         )
-    return plan
+    notice = one_machine_notice(settings.n, on)
+    return f"{plan}\n{notice}" if notice else plan
 
 
 def _start_members(
@@ -223,6 +225,7 @@ def _start_members(
             nodes_per_machine=arguments.nodes_per_machine,
             encrypt=arguments.encrypt,
             redis_port=arguments.redis_port,
+            spread=arguments.spread,
             **arguments.settings,
         )
 

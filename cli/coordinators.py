@@ -9,6 +9,7 @@ import typer
 from . import render
 from .cluster import attached
 from .confirm import confirmed
+from .exits import UsageError
 from .options import JSON, Change, Target
 
 if TYPE_CHECKING:
@@ -16,26 +17,35 @@ if TYPE_CHECKING:
 
 
 def scale(
-    count: Annotated[int, typer.Argument(metavar="N", help="The desired number of coordinators.")],
+    size: Annotated[
+        str, typer.Argument(metavar="N", help="The desired number of coordinators, or `auto`.")
+    ],
     target: Target,
     change: Change,
     as_json: bool = JSON,
 ) -> None:
     """Start or stop coordinators until there are N, without failing any request.
 
-    Also replaces coordinators that are permanently lost.
+    Also replaces coordinators that are permanently lost. `auto` restores the default, which on
+    several machines is one beside each node.
     """
+    try:
+        count = size if size == "auto" else int(size)
+    except ValueError as error:
+        raise UsageError(f"{size!r} is not a number of coordinators; give N, or `auto`") from error
     cluster = attached(target)
     name = cluster.name
     plan = cluster.scale_coordinators(count, dry_run=True)
     if plan.starts or plan.ends:
         if not confirmed(
-            change, f"scale cluster {name} to {count} coordinators: {_describe(plan)}"
+            change, f"scale cluster {name} to {len(plan.wanted)} coordinators: {_describe(plan)}"
         ):
             return
         with render.print_logs("dynamo_ray.pool"):
             plan = cluster.scale_coordinators(count)
     else:
+        if not change.dry_run:
+            cluster.scale_coordinators(count)  # records whether the number is fixed
         render.log(f"cluster {name} has {_named(plan.wanted)} already")
     if as_json:
         render.show_json(

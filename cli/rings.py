@@ -181,7 +181,7 @@ def _placeholder_id(name: str) -> bytes:
 
 
 def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
-    from dynamo_ray.cluster.node_plans import live_nodes, spread_warning
+    from dynamo_ray.cluster.node_plans import live_nodes, spread_warning, zone_notice
     from dynamo_ray.core.membership.ring import by_name
 
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
@@ -213,7 +213,7 @@ def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
         "nodes": nodes,
         "w": status.w,
         "unsafe_partitions": list(planned.under_replicated(up, status.w)),
-        "warning": spread_warning(planned),
+        "warning": spread_warning(planned) or zone_notice(planned),
     }
 
 

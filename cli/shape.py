@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from .exits import UsageError
-from .options import option
+from .options import flag, option
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.directory import StartArguments
-    from dynamo_ray.core.membership.machines import Machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +25,7 @@ class Shape:
         metavar="N|cores",
         empty=True,
     )
+    spread: bool = flag("Spread the nodes over the machines of the Ray cluster. Needs no labels.")
     n: int | None = option(
         "Number of copies of each key.", min=1, show_default="3, or --nodes if smaller"
     )
@@ -35,7 +34,7 @@ class Shape:
     coordinators: int | None = option(
         "Number of coordinators.",
         min=1,
-        show_default="2, or half as many as nodes with --nodes-per-machine",
+        show_default="2, or one beside each node on several machines",
     )
     durability: str | None = option(
         "Durability level: memory, written (fsync every second) or synced (fsync before replying).",
@@ -47,7 +46,9 @@ class Shape:
         default="",
         metavar="A,B,C",
     )
-    partitions: int | None = option("Number of partitions of the ring.", min=1, show_default="256")
+    partitions: int | None = option(
+        "Number of partitions of the ring.", min=1, show_default="256, or 1024 on several machines"
+    )
     node_memory: str | None = option(
         "Memory limit of each node (2GB), or of all nodes on a machine (50%). "
         "You can change it at each start.",
@@ -71,7 +72,7 @@ class Shape:
         empty=True,
     )
 
-    def arguments(self, machines: Sequence[Machine] = ()) -> StartArguments:
+    def arguments(self) -> StartArguments:
         from dynamo_ray.cluster.directory import StartArguments
 
         names = ("n", "r", "w", "partitions", "durability")
@@ -89,11 +90,12 @@ class Shape:
             self.nodes,
             zones,
             (),
-            machines,
+            (),
             self.node_memory or "",
             per_machine,
             self.encrypt or "",
             port_from(self.redis_port) if self.redis_port else None,
+            spread=self.spread,
         )
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import fleet
+from dynamo_ray.actors import fleet, pool
 from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
 from dynamo_ray.core.membership.charter import Charter
@@ -32,6 +32,7 @@ def unbalanced() -> Placement:
 def sent_views(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     views: list[Any] = []
     monkeypatch.setattr(fleet, "publish", lambda name, view: views.append(view))
+    monkeypatch.setattr(pool, "reconcile", lambda name: None)
     return views
 
 

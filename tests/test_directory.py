@@ -287,7 +287,7 @@ def test_replicas_are_on_distinct_machines_with_16_nodes_each(count: int | str) 
         assert len({at[node] for node in ring.owners(partition)}) == 3
         for node in ring.owners(partition):
             owned[node] += 1
-    assert ring.partitions == 512 and max(owned.values()) - min(owned.values()) <= 1
+    assert ring.partitions == 1024 and max(owned.values()) - min(owned.values()) <= 1
 
 
 def test_cores_option_gives_one_node_per_core(

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors import fleet, placement, pool
 from dynamo_ray.actors.installed import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
@@ -38,7 +38,9 @@ class Fake(NodeChanges):
         self.known = placed(Charter(b"c" * 16, "carts", Settings(partitions=64), members), View())
         self.moved = 0
         self.installed = {"installed": "0.6.0", "installed_level": LATEST}
-        patch.setattr(placement, "machines", lambda: machines[1:])
+        patch.setattr(fleet, "locate", lambda name: None)
+        patch.setattr(fleet, "machines", lambda info: machines[1:])
+        patch.setattr(pool, "reconcile", lambda name: None)
         patch.setattr(placement, "do_on", self._do_on)
         patch.setattr(node_changes, "observe", self._observe)
         patch.setattr(node_changes, "doubted", lambda *_: 0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import random
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,7 +20,7 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import log_filter, placement
+from dynamo_ray.actors import briefing, log_filter, placement, pool_setting
 from dynamo_ray.actors.attaching import attach_ray as attach_ray
 from dynamo_ray.actors.attaching import detach_ray as detach_ray
 from dynamo_ray.actors.attaching import is_attached as is_attached
@@ -30,7 +31,7 @@ from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.charter import Charter, charter_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
-from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.pool import default_pool, serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, UnavailableError
@@ -61,6 +62,7 @@ class ClusterInfo:
     secrets: list[bytes] = field(repr=False)
     node_memory: str = ""
     encrypt: str = ""
+    spread_dir: str = ""  # the data directory, if the cluster was created with `spread`
 
     def founding(self) -> dict[str, Any]:
         return {
@@ -69,6 +71,7 @@ class ClusterInfo:
             "view": self.view.to_rows(),
             "node_memory": self.node_memory,
             "encrypt": self.encrypt,
+            "spread_dir": self.spread_dir,
         }
 
     @property
@@ -83,6 +86,26 @@ class ClusterInfo:
     def addresses(self) -> list[str]:
         records = [*serving(self.view), *self.view.nodes().values()]
         return [f"{record.host}:{record.port}" for record in records]
+
+
+def machines(info: ClusterInfo) -> list[Machine]:
+    """Return the machines that can hold a cluster's data and that answer. Names new disks."""
+    return placement.spread_machines(info.spread_dir) if info.spread_dir else placement.machines()
+
+
+def known_machines(info: ClusterInfo) -> list[Machine]:
+    """Return the same as `machines`, but leave out new disks instead of naming them."""
+    return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
+
+
+def default_homes(info: ClusterInfo) -> dict[str, str]:
+    nodes = placed(info.charter, info.view).ring.members
+    return default_pool(nodes, info.charter.nodes_per_machine)
+
+
+def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
+    """Return {coordinator: its machine} as the ring requires, or {} if the pool's size is fixed."""
+    return default_homes(info) if pool_setting.is_automatic(info.charter.cluster_id) else {}
 
 
 def create_node(
@@ -100,21 +123,26 @@ def create_node(
 
 
 def create_coordinator(
-    info: ClusterInfo, name: str, machines: Sequence[Machine], host: str = ""
+    info: ClusterInfo, name: str, machines: Sequence[Machine], host: str = "", home: str = ""
 ) -> Any:
     """Create the Ray actor of a coordinator, preferably on one of `machines`; return its handle.
 
-    The coordinator listens at `host`, by default its machine's address. Raises ClusterExistsError
-    if the actor already exists.
+    It prefers the machine named `home`, if that is among them. It listens at `host`, by default its
+    machine's address. Raises ClusterExistsError if the actor already exists.
     """
-    where = placement.preferred(int(name[1:]) - 1, machines)
+    names = [machine.name for machine in machines]
+    turn = int(name[1:]) - 1 if name[1:].isdecimal() else 0
+    where = placement.preferred(names.index(home) if home in names else turn, machines)
     return create(info.charter.name, COORDINATOR, name, where, info.founding(), name, host)
 
 
 def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str = "") -> None:
     if role == COORDINATOR:
-        create_coordinator(place, name, placement.machines(), host)
+        home = coordinator_homes(place).get(name, "")
+        create_coordinator(place, name, known_machines(place), host, home)
         return
+    if place.spread_dir:
+        placement.named_disks(place.spread_dir)  # finds the Ray node to pin the actor to
     for member in placed(place.charter, place.view).ring.members:
         if member.name == name:
             create_node(place, member, str(folder / name), host)
@@ -190,6 +218,7 @@ def _members() -> list[list[str]]:
 def locate(cluster: str) -> ClusterInfo:
     """Return a cluster's charter, view and secrets, as reported by the first member to answer."""
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
+    members.sort(key=lambda one: (one[0] == NODE, random.random()))  # spreads the clients' lookups
     calls: list[Any] = []
     deadline = time.monotonic() + CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
@@ -203,7 +232,8 @@ def locate(cluster: str) -> ClusterInfo:
                 data = ray.get(call)
                 charter, view = charter_from(data["charter"]), view_from(data["view"])
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
-                return ClusterInfo(charter, view, data["secrets"], memory, encrypt)
+                spread_dir = data.get("spread_dir", "")
+                return ClusterInfo(charter, view, data["secrets"], memory, encrypt, spread_dir)
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{ray_address()}; start it, or check RAY_ADDRESS"
@@ -211,8 +241,9 @@ def locate(cluster: str) -> ClusterInfo:
 
 
 def survey(cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
+    """Return the cluster with the merged view of its nodes, and their brief statuses by name."""
     place = locate(cluster)
-    described = describe(members(cluster, NODE), POLL_S)
+    described = brief(members(cluster, NODE), place.view, POLL_S)
     return replace(place, view=merged(place.view, described.values())), described
 
 
@@ -228,6 +259,26 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
 def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str, Any]]:
     answers = replies({name: one.describe.remote() for name, one in actors.items()}, timeout_s)
     return {name: answers.get(name, {"state": "down"}) for name in actors}
+
+
+def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
+    """Return brief statuses by name, whose views have only what differs from `known`."""
+    digests = briefing.digests(known.to_rows())
+    calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
+    answers = replies(calls, timeout_s)
+    return {name: answers.get(name, {"state": "down"}) for name in actors}
+
+
+def answering(cluster: str, role: str, names: Iterable[str]) -> set[str]:
+    """Return those of the members `names` whose processes answer."""
+    calls = {}
+    for name in names:
+        with contextlib.suppress(ClusterNotFoundError):
+            calls[name] = find(cluster, role, name).pid.remote()
+    answers = replies(calls, POLL_S)
+    for name in calls.keys() - answers.keys():
+        ray.cancel(calls[name])  # or calls to an actor that waits for its machine would pile up
+    return {*answers}
 
 
 def merged(view: View, described: Iterable[Mapping[str, Any]]) -> View:

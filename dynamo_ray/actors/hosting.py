@@ -69,6 +69,12 @@ class HostedServer:
         status: dict[str, Any] = ENDING if self._is_closing else self.call(self._status)
         return {**status, "pid": os.getpid()}
 
+    def view_rows(self, wait_s: float) -> list[Any]:
+        """Return the server's view, or [] if the server is not running after `wait_s`."""
+        concurrent.futures.wait([self._first_attempt], timeout=wait_s)
+        # A view is immutable, so this thread can serialise it without holding up the event loop.
+        return [] if self.server is None else list(self.server.view.to_rows())
+
     def _status(self) -> dict[str, Any]:
         if self._is_closing:  # shutdown may have begun since this call was queued
             return ENDING

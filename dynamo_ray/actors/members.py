@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import signal
 import sys
 import threading
@@ -16,16 +17,19 @@ import time
 import warnings
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import redis_setting
+from dynamo_ray.actors import disk_names, redis_setting
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
-from dynamo_ray.actors.placement import own_address
+from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.charter import charter_from
+from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
@@ -44,6 +48,7 @@ from dynamo_ray.wire.keys import CLIENT, PEER
 Founding = dict[str, Any]
 NAMESPACE = "dynamo_ray"
 ANSWER_S = 5.0
+VIEWS = 16  # how many nodes a restarted coordinator asks; gossip supplies the rest
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
@@ -55,14 +60,16 @@ def current_view(cluster: str) -> View:
     A restarted coordinator needs this, because the view in its constructor arguments may be stale.
     """
     view = View()
-    calls: list[Any] = []
     with suppress(ray.exceptions.RayError, ValueError, KeyError):  # fall back to the old view
-        for one in ray.util.list_named_actors(all_namespaces=True):
-            if one["namespace"] == NAMESPACE and one["name"].startswith(f"{cluster}/node/"):
-                node = ray.get_actor(one["name"], namespace=NAMESPACE)
-                calls.append(node.introduce.remote())
-        for answer in ray.wait(calls, num_returns=len(calls), timeout=ANSWER_S)[0]:
-            view = merge_views(view, view_from(ray.get(answer)["view"]))
+        names = [
+            one["name"]
+            for one in ray.util.list_named_actors(all_namespaces=True)
+            if one["namespace"] == NAMESPACE and one["name"].startswith(f"{cluster}/node/")
+        ]
+        asked = random.sample(names, min(len(names), VIEWS))
+        calls = {one: ray.get_actor(one, namespace=NAMESPACE).introduce.remote() for one in asked}
+        for answer in replies(calls, ANSWER_S).values():
+            view = merge_views(view, view_from(answer["view"]))
     return view
 
 
@@ -77,6 +84,12 @@ def _watch_machines(cluster: str, coordinator: str) -> None:
     from dynamo_ray.actors.relocation import watch_machines  # avoids an import cycle
 
     watch_machines(cluster, coordinator)
+
+
+def _watch_homes(cluster: str, coordinator: str, stopping: threading.Event) -> None:
+    from dynamo_ray.actors.homing import watch  # avoids an import cycle
+
+    watch(cluster, coordinator, stopping)
 
 
 def _rejoin(cluster: str, node: str) -> None:
@@ -142,6 +155,7 @@ class MemberActor:
         self.secrets: list[bytes] = founding["secrets"]
         if encrypt := founding.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
+        self._stopping = threading.Event()
         self._run = CrashHistory(self.charter.name, name, _actor_id())
         self._begin_at = time.monotonic() + self._run.pause_s
         self.hosted = HostedServer(self._begin)
@@ -179,8 +193,7 @@ class MemberActor:
         return self.hosted.describe(wait_s)
 
     def introduce(self) -> Founding:
-        described = self.describe(5.0)
-        return {**self.founding, "view": described.get("view", self.founding["view"])}
+        return {**self.founding, "view": self.hosted.view_rows(ANSWER_S) or self.founding["view"]}
 
     def learn(self, rows: list[Any]) -> None:
         self.hosted.call(lambda: self.hosted.server.learn(view_from(rows)))
@@ -197,6 +210,7 @@ class MemberActor:
 
     def stop(self, timeout_s: float = REQUEST_S) -> bool:
         """Stop the server gracefully and return True. Raises TimeoutError after `timeout_s`."""
+        self._stopping.set()
         self._run.forget()
         self.hosted.close(timeout_s)
         return True
@@ -214,7 +228,7 @@ class NodeActor(MemberActor):
             _warm_up_without_pandas()
         self._open_node = open_node
         self.data_dir = data_dir
-        self.host = host or own_address()
+        self.host = host or own_machine(founding.get("spread_dir", "")).address
         self.member = RingMember(*member)
         if memory := founding.get("node_memory"):
             os.environ[ENVIRONMENT] = memory
@@ -253,6 +267,8 @@ class NodeActor(MemberActor):
     async def _open(self) -> Member:
         from dynamo_ray.storage.ownership import LOCK
 
+        if spread_dir := self.founding.get("spread_dir"):
+            disk_names.check(Path(spread_dir), self.member.machine)
         server = await self._open_node(
             self.charter,
             self.secrets,
@@ -281,7 +297,9 @@ class NodeActor(MemberActor):
 class CoordinatorActor(MemberActor):
     def __init__(self, founding: Founding, name: str, host: str) -> None:
         self._has_machine_label, self._is_watching = not host, False
-        self.host = host or own_address()
+        spread_dir = founding.get("spread_dir", "")
+        self._machine = Machine("", "", host) if host else own_machine(spread_dir)
+        self.host = self._machine.address
         self.leaving = False
         super().__init__(founding, name)
 
@@ -303,13 +321,17 @@ class CoordinatorActor(MemberActor):
         if _was_restarted():
             view = merge_views(view, await asyncio.to_thread(current_view, self.charter.name))
         port = old_port(view, self.name, self.host)
+        zone, machine = self._machine.zone, self._machine.name
         server = await open_coordinator(
-            self.charter, self.secrets, self.name, self.host, view, port
+            self.charter, self.secrets, self.name, self.host, view, port, zone, machine
         )
         if self._has_machine_label and not self._is_watching:
             self._is_watching = True
             names = self.charter.name, self.name
             threading.Thread(target=_watch_machines, args=names, daemon=True).start()
+            if machine or self.founding.get("spread_dir"):
+                watch = partial(_watch_homes, *names, self._stopping)
+                threading.Thread(target=watch, daemon=True).start()
         if _actor_id():
             arguments = self.charter.cluster_id, partial(self._serve_redis, server)
             threading.Thread(target=redis_setting.follow, args=arguments, daemon=True).start()

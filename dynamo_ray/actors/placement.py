@@ -2,31 +2,51 @@
 
 Each machine carries its name in a Ray label. A storage node is pinned to that label, so it waits
 for its machine and never starts elsewhere with an empty disk. A coordinator prefers one machine but
-can run on any. A Ray cluster without these labels must consist of a single machine.
+can run on any. In a cluster created with `spread`, the name is on the disk (disk_names.py), and
+actors are pinned to the Ray nodes that have that disk. Without labels or `spread`, the Ray cluster
+must consist of a single machine.
 """
 
 from __future__ import annotations
 
 import logging
+import random
+import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import ray
+from ray._private.state import state
+from ray.core.generated import gcs_pb2
 
+from dynamo_ray.actors import disk_names
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine, machines_from
+from dynamo_ray.core.membership.machines import (
+    MACHINE,
+    Disk,
+    Machine,
+    RayNode,
+    disks_to_name,
+    interleave_zones,
+    machine_from,
+    machines_from,
+    machines_on_disks,
+)
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError, UnavailableError
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
 NODE_ID = "ray.io/node-id"
+HEAD = "node:__internal_head__"
+FALLBACKS = 8
 TASK_S = 20.0
 CONNECT_S = 3.0
 REPROBE_S = 60.0
@@ -50,18 +70,119 @@ def machines() -> list[Machine]:
     # A Ray node on loopback implies a single machine, because no other machine could reach it.
     if not found and len(addresses) > 1 and LOOPBACK not in addresses:
         raise SettingsError(
-            f"the Ray cluster has {len(addresses)} machines and none has the label {MACHINE}; start"
-            f" Ray with --labels={MACHINE}=NAME on each machine that should hold data"
+            f"the Ray cluster has {len(addresses)} machines and none has the label {MACHINE};"
+            " create the cluster with --spread (spread=True) to use them all, or start Ray with"
+            f" --labels={MACHINE}=NAME on each machine that should hold data"
         )
-    by_name = {
-        node["Labels"].get(MACHINE): responsive[node["NodeID"]]
-        for node in nodes
-        if node["NodeID"] in responsive
-    }
+    by_name: dict[str, list[str]] = {}
+    for node in nodes:
+        if node["NodeID"] in responsive:
+            by_name.setdefault(node["Labels"][MACHINE], []).append(node["NodeID"])
     for machine in found:
         if machine.name not in by_name:
             _log.warning("machine %s at %s does not answer", machine.name, machine.address)
-    return [replace(one, cores=by_name[one.name]) for one in found if one.name in by_name]
+    return [
+        replace(one, cores=responsive[ids[0]], ray_nodes=tuple(ids))
+        for one in found
+        if (ids := by_name.get(one.name))
+    ]
+
+
+def has_labels() -> bool:
+    return any(MACHINE in node["Labels"] for node in _alive())
+
+
+# By data directory and Ray node id: (time of the last probe, the disk or None if it was silent).
+_disks: dict[str, dict[str, tuple[float, Disk | None]]] = {}
+# By data directory: the result of the last discovery, through which `pinned` finds a disk.
+_found: dict[str, tuple[list[Machine], list[str]]] = {}
+
+
+def named_disks(folder: str) -> list[Machine]:
+    """Return the machines that answer and whose disk has a name in the data directory `folder`."""
+    found, problems = machines_on_disks(_inspected(folder))
+    for problem in problems:
+        if problem not in _found.get(folder, ([], []))[1]:
+            _log.warning("%s", problem)
+    _found[folder] = found, problems
+    return found
+
+
+def spread_machines(folder: str, copies: int = 0, dry_run: bool = False) -> list[Machine]:
+    """Name the new disks of a cluster created with `spread`, and return all its machines.
+
+    `copies` is the number of machines that a new cluster needs. With `dry_run`, nothing is
+    written, and a new disk goes by its machine's address.
+    """
+    nodes = _inspected(folder)
+    new = disks_to_name(nodes, copies)
+    if not dry_run:
+        _inspect(folder, [one.id for one in new], give_name=True)
+        return named_disks(folder)
+    disks = {one.disk.identity: one for one in new}.values()
+    planned = [
+        replace(machine_from(one.address, one.labels, one.address), cores=one.disk.cores)
+        for one in disks
+    ]
+    return interleave_zones([*named_disks(folder), *planned])
+
+
+def forget_disks(folder: str) -> None:
+    """Make the next discovery look at every disk again."""
+    _disks.pop(folder, None)
+
+
+def _inspected(folder: str) -> list[RayNode]:
+    nodes, before = _alive(), _disks.get(folder, {})
+    known = _disks[folder] = {n["NodeID"]: before.get(n["NodeID"], (-inf, None)) for n in nodes}
+    since, draining = time.monotonic() - REPROBE_S, _draining()
+    nodes = [one for one in nodes if one["NodeID"] not in draining]
+    if due := [one for one in nodes if known[one["NodeID"]][0] < since]:
+        answers = _inspect(folder, _reachable_ids(due))
+        known |= {one["NodeID"]: (time.monotonic(), answers.get(one["NodeID"])) for one in due}
+    return [
+        RayNode(n["NodeID"], n["Labels"], n["NodeManagerAddress"], HEAD in n["Resources"], disk)
+        for n in nodes
+        if (disk := known[n["NodeID"]][1])
+    ]
+
+
+def _inspect(folder: str, ids: Sequence[str], give_name: bool = False) -> dict[str, Disk]:
+    arguments = Path(folder), give_name
+    calls = {one: _on_ray_node(one, disk_names.inspect).remote(*arguments) for one in ids}
+    answers = replies(calls, TASK_S)
+    for one in calls.keys() - answers.keys():
+        ray.cancel(calls[one], force=True)
+        answers[one] = Disk(problem="it runs no Ray task; check that dynamo-ray is installed there")
+    now = time.monotonic()
+    _disks.setdefault(folder, {}).update({one: (now, disk) for one, disk in answers.items()})
+    return answers
+
+
+def machine_name(ray_node: Mapping[str, Any], spread_dir: str) -> str:
+    """Return the machine name of an entry of `ray.nodes()` without a probe, or "" if unknown."""
+    if not spread_dir:
+        return str(ray_node["Labels"].get(MACHINE, ""))
+    _, disk = _disks.get(spread_dir, {}).get(ray_node["NodeID"], (0.0, None))
+    return disk.name if disk else ""
+
+
+def _draining() -> set[str]:
+    """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
+    return {*state.get_draining_nodes()}
+
+
+def alive_ids() -> set[str]:
+    return {node["NodeID"] for node in _alive()}
+
+
+def ray_nodes_of(actor: Any) -> set[str]:
+    """Return the id of the Ray node on which an actor runs, or of those that it waits for."""
+    row: Any = vars(gcs_pb2)["ActorTableData"]()
+    row.ParseFromString(state._connect_and_get_accessor().get_actor_info(actor._actor_id))
+    if row.state == row.ALIVE:
+        return {row.address.node_id.hex()}
+    return {*re.findall("[0-9a-f]{56}", row.label_selector.get(NODE_ID, ""))}
 
 
 def _alive() -> list[dict[str, Any]]:
@@ -123,7 +244,9 @@ def _is_reachable(node: dict[str, Any]) -> bool:
 
 
 def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
-    calls = {_on_ray_node(one, cores).remote(): one for one in ids}
+    calls = {_on_ray_node(one, cores).remote(): one for one in {*ids} - _draining()}
+    if not calls:
+        return {}
     done, unresponsive = ray.wait(list(calls), num_returns=len(calls), timeout=TASK_S)
     for call in unresponsive:
         ray.cancel(call, force=True)
@@ -136,7 +259,11 @@ def pinned(machine: str) -> dict[str, Any]:
     return {"label_selector": _on([machine]), "memory": 1} if machine else {}
 
 
-def _on(names: Iterable[str]) -> dict[str, str]:
+def _on(names: Collection[str]) -> dict[str, str]:
+    disks = [one for found, _ in [*_found.values()] for one in found if one.name in names]
+    if disks:
+        return {NODE_ID: f"in({','.join(one for disk in disks for one in disk.ray_nodes)})"}
+    # No Ray node has the label of an absent disk, so its actor waits for homing.py.
     wanted = {MACHINE: f"in({','.join(sorted(names))})"}
     excluded = replaced()
     return wanted | ({NODE_ID: f"!in({','.join(excluded)})"} if excluded else {})
@@ -154,18 +281,23 @@ def replaced() -> list[str]:
 def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
     if not machines:
         return {}
-    return {
-        **pinned(machines[turn % len(machines)].name),
-        "fallback_strategy": [{"label_selector": _on(machine.name for machine in machines)}],
-    }
+    where = pinned(machines[turn % len(machines)].name)
+    names = [machine.name for machine in machines]
+    if MACHINE in where["label_selector"]:
+        others = [_on(names)]
+    else:  # once all these Ray nodes have restarted, a coordinator must still run somewhere
+        others = [_on(random.sample(names, min(len(names), FALLBACKS))), {}]
+    return {**where, "fallback_strategy": [{"label_selector": one} for one in others]}
 
 
-def own_address() -> str:
-    labels = ray.get_runtime_context().get_node_labels()
-    if MACHINE not in labels:
-        return LOOPBACK
+def own_machine(spread_dir: str = "") -> Machine:
+    """Return the machine that runs this process. Its name is "" if it holds no data."""
+    labels: Mapping[str, Any] = ray.get_runtime_context().get_node_labels()
+    if not spread_dir and MACHINE not in labels:
+        return Machine("", "", LOOPBACK)
+    name = disk_names.inspect(Path(spread_dir)).name if spread_dir else labels[MACHINE]
     own = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
-    return str(labels.get(ADDRESS) or own)
+    return machine_from(name, labels, str(own))
 
 
 def do_on(machine: str, func: Callable[..., Any], *args: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Starting and stopping coordinators, at cluster startup and when their number is changed.
+"""Starting and stopping coordinators, at cluster startup and when the pool or ring changes.
 
 All members learn of new coordinators before old ones stop.
 """
@@ -6,16 +6,19 @@ All members learn of new coordinators before old ones stop.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
-from dynamo_ray.actors import fleet
+from dynamo_ray.actors import fleet, pool_setting
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
-from dynamo_ray.actors.placement import machines
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import Scaling, scaling, with_leave_records
+from dynamo_ray.core.membership.pool import Scaling, scaling_to, serving, with_leave_records
+from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
+from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.server.member import wall_ms
 
 ANSWER_S = 3.0
@@ -24,41 +27,76 @@ LEAVE_S = 5.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def begin(info: ClusterInfo, names: Sequence[str], host: str) -> tuple[list[Any], View]:
+def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    If one of them fails to start, this stops them all and raises the error.
+    `homes` maps their names to their machines, or to "" for any. If one of them fails to start,
+    this stops them all and raises the error.
     """
     handles: dict[str, Any] = {}
     try:
-        named = machines()
-        for name in names:
-            handles[name] = fleet.create_coordinator(info, name, named, "" if named else host)
+        named = fleet.known_machines(info)
+        host = "" if named or info.spread_dir else host
+        for name, home in homes.items():
+            handles[name] = fleet.create_coordinator(info, name, named, host, home)
         statuses = fleet.wait_until_up(handles)
     except BaseException:
         fleet.stop(list(handles.values()))
         raise
-    for name in names:
+    for name in homes:
         _log.info("%s is up at %s", name, statuses[name]["address"])
     return list(handles.values()), fleet.merged(info.view, statuses.values())
 
 
-def plan(cluster: str, count: int) -> Scaling:
-    described = fleet.describe(fleet.members(cluster, COORDINATOR), ANSWER_S)
-    return scaling(count, {name: one["state"] for name, one in described.items()})
+def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
+    described = fleet.brief(fleet.members(info.charter.name, COORDINATOR), info.view, ANSWER_S)
+    return scaling_to(tuple(wanted), {name: one["state"] for name, one in described.items()})
+
+
+def reconcile(cluster: str) -> None:
+    """Start and stop coordinators until each node has one, unless the pool's size is fixed.
+
+    It is safe to interrupt and to repeat. Raises UnavailableError if a coordinator cannot start.
+    """
+    if not pool_setting.is_automatic(fleet.locate(cluster).charter.cluster_id):
+        return
+    info, _ = fleet.survey(cluster)
+    change = plan(info, [*fleet.default_homes(info)])
+    change = replace(change, ends=tuple(one for one in change.ends if one != TEMP_COORDINATOR))
+    if change.starts or change.ends or {one.name for one in serving(info.view)} - {*change.wanted}:
+        with suppress(ClusterExistsError):  # another process is doing the same
+            scale(info, change, "")
+
+
+def move(info: ClusterInfo, name: str, home: str) -> None:
+    """Restart a coordinator on the machine `home`, if Ray can start an actor there."""
+    if any(one.name == home for one in fleet.known_machines(info)):
+        _log.warning("moving coordinator %s back to machine %s", name, home)
+        _stop_coordinators(info.charter.name, [name])
+        begin(info, {name: home}, "")
+
+
+def answering_before(cluster: str, me: str, limit: int) -> list[str]:
+    """Return the first `limit` coordinators that answer and whose names sort before `me`."""
+    earlier = [name for name in fleet.member_names(cluster, COORDINATOR) if name < me]
+    found = (name for name in earlier if fleet.answering(cluster, COORDINATOR, [name]))
+    return list(islice(found, limit))
 
 
 def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
     cluster, view = place.charter.name, place.view
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
-        _, view = begin(place, change.starts, host)
+        homes = fleet.coordinator_homes(place)
+        _, view = begin(place, {name: homes.get(name, "") for name in change.starts}, host)
         fleet.publish(cluster, view)
     leaving_ms = wall_ms()  # so that a coordinator started after this overrides its final record
     _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])
     members = fleet.members(cluster)
-    view = fleet.merged(view, fleet.describe(members, ANSWER_S).values())
-    view = with_leave_records(view, change.wanted, leaving_ms)
+    view = fleet.merged(view, fleet.brief(members, view, ANSWER_S).values())
+    # Another command may have started a coordinator meanwhile.
+    staying = {*change.wanted, *(members.keys() - change.ends)}
+    view = with_leave_records(view, staying, leaving_ms)
     fleet.send_view(list(members.values()), view)
     return replace(place, view=view)
 

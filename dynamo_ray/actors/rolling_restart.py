@@ -178,6 +178,11 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
         ray.kill(lock)
 
 
+def is_upgrading(cluster: str) -> bool:
+    lock = {"name": f"{cluster}/upgrade", "namespace": NAMESPACE}
+    return lock in ray.util.list_named_actors(all_namespaces=True)
+
+
 def start_substitute(observed: ObservedCluster, encrypt: str) -> None:
     """Start a temporary coordinator to serve clients while the only regular one restarts."""
     place = replace(observed.place, encrypt=encrypt)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import ray_selection
+from dynamo_ray.actors.disk_names import NAME_FILE
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.directory import do_here, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
@@ -47,6 +48,7 @@ class StoppedCluster:
     charter: Charter
     folder: Path
     machines: tuple[str, ...]
+    spread: bool = False
 
 
 def delete_cluster(
@@ -66,12 +68,15 @@ def delete_cluster(
     stopped = find_stopped(name, data_dir)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir)  # it may have been started since
-        machines, do_on = stopped.machines or ("",), _on_machines(stopped, ray_address)
+        machines, do_on = _on_machines(stopped, ray_address)
         for machine in machines:  # check every machine before deleting anything
             do_on(machine, check_free, stopped.folder)
         for machine in machines:
             do_on(machine, delete_nodes, stopped.folder, stopped.charter.cluster_id)
         (stopped.folder / CHARTER_FILE).unlink(missing_ok=True)
+        if stopped.spread:  # only now, because a repeated deletion finds the disks by their names
+            for machine in machines:
+                do_on(machine, delete_name, stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
     clear_abandoned()
@@ -99,12 +104,15 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
             " name and its data directory"
         )
     machines = {member.machine for member in charter.members if member.machine}
-    return StoppedCluster(charter, folder, tuple(sorted(machines)))
+    return StoppedCluster(charter, folder, tuple(sorted(machines)), stored.spread)
 
 
-def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[..., Any]:
+def _on_machines(
+    stopped: StoppedCluster, ray_address: str | None
+) -> tuple[Sequence[str], Callable[..., Any]]:
+    """Return the machines that may have the cluster's files, and a function to run code there."""
     if not stopped.machines:
-        return do_here
+        return ("",), do_here
     if not ray_selection.is_chosen(ray_address):
         raise BadRequestError(
             f"the data of cluster {stopped.charter.name!r} is on the machines"
@@ -114,7 +122,14 @@ def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[.
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
-    return placement.do_on
+    if not stopped.spread:
+        return stopped.machines, placement.do_on
+    placement.forget_disks(str(stopped.folder))
+    present = [one.name for one in placement.named_disks(str(stopped.folder))]
+    stored = read_stored(stopped.folder)
+    # The ring knows which of the first machines have left, and which were added.
+    nodes = stored.placement(present, placement.do_on).ring.members if stored else ()
+    return sorted({*present, *(node.machine for node in nodes)}), placement.do_on
 
 
 def check_free(folder: Path) -> None:
@@ -143,6 +158,13 @@ def delete_nodes(folder: Path, cluster_id: bytes) -> None:
                 ) from error
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         folder.rmdir()
+
+
+def delete_name(folder: Path) -> None:
+    if not node_folders(folder):
+        (folder / NAME_FILE).unlink(missing_ok=True)
+        with suppress(OSError):
+            folder.rmdir()
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
+from dynamo_ray.actors.disk_names import NAME_FILE
 from dynamo_ray.cluster.arguments import (
     plain_dict,
     plain_list,
@@ -78,6 +79,7 @@ class StartArguments:
     nodes_per_machine: int | str | None = None
     encrypt: str = ""
     redis_port: int | str | None = None  # a number, OFF, or None if it was not given
+    spread: bool = False
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""
@@ -105,13 +107,20 @@ class StartArguments:
             raise SettingsError(f"nodes_per_machine is {count}; give at least 1")
         return count
 
+    @property
+    def copies(self) -> int:
+        usual = Settings().n
+        nodes = usual if self.nodes is None else max(1, self.nodes)
+        return int(self.settings.get("n", min(usual, nodes)))
+
     def charter(self, name: str) -> Charter:
         """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
-        usual = Settings()
-        nodes = usual.n if self.nodes is None else max(1, self.nodes)
-        copies = self.settings.get("n", min(usual.n, nodes))
+        usual, copies = Settings(), self.copies
         quorums = {"n": copies, "r": min(usual.r, copies), "w": min(usual.w, copies)}
         settings = settings_from(quorums | self.settings)
+        if self.machines and "partitions" not in self.settings:
+            partitions = partitions_for(self.nodes or 1, settings.partitions, len(self.machines))
+            settings = replace(settings, partitions=partitions)
         most = settings.partitions * settings.n
         for what, given in (("nodes", self.nodes), ("nodes_per_machine", self.nodes_per_machine)):
             if isinstance(given, int) and given > most:
@@ -123,7 +132,7 @@ class StartArguments:
         places = self._places(settings.n)
         count = len(places)
         per_machine = "" if self.nodes_per_machine is None else str(self.nodes_per_machine)
-        if per_machine and "partitions" not in self.settings:
+        if "partitions" not in self.settings:
             settings = replace(settings, partitions=partitions_for(count, settings.partitions))
         if self.weights and len(self.weights) != count:
             raise SettingsError(
@@ -139,11 +148,17 @@ class StartArguments:
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
         """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
+        if self.spread and len(self.machines) < copies:
+            raise SettingsError(
+                f"each key needs n={copies} copies on separate machines, but --spread found"
+                f" {len(self.machines)} with a disk of its own; give the address of a Ray cluster"
+                " with more machines (--ray-address), lower n, or omit --spread"
+            )
         if self.machines:
             if self.zones:
                 raise SettingsError(
-                    f"the zones option cannot be used when Ray nodes have the label {MACHINE};"
-                    f" omit it, and set the label {ZONE} on each Ray node instead"
+                    f"the zones option cannot be used when Ray nodes have the label {MACHINE}, or"
+                    f" with --spread; omit it, and set the label {ZONE} on each Ray node instead"
                 )
             machines = assign_machines(
                 self.machines, self.nodes, copies, self.nodes_per_machine or 1
@@ -161,6 +176,11 @@ class StartArguments:
 
     def check(self, charter: Charter) -> None:
         """Raise SettingsError if an argument differs from what the cluster was created with."""
+        if self.spread and not any(member.machine for member in charter.members):
+            raise SettingsError(
+                f"cluster {charter.name!r} was created on one machine, and this cannot be changed;"
+                " omit --spread, or restore a backup into a new cluster"
+            )
         for what, given, actual in self._pairs(charter):
             if given != actual:
                 raise SettingsError(
@@ -229,6 +249,7 @@ class StoredCluster:
     node_memory: str = ""  # "" means the default (server/host.py)
     encrypt: str = ""  # "" means no encryption (wire/encryption.py)
     redis_port: int | None = None
+    spread: bool = False  # its machines are named by their disks, not by Ray labels
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
@@ -365,6 +386,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     charter, secret = arguments.charter(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
     created = StoredCluster(folder, charter, [secret], True, memory, encrypt, arguments.redis(None))
+    created = replace(created, spread=arguments.spread)
     if _write(created, overwrite=False):
         return created
     stored = _read(folder / CHARTER_FILE, name)
@@ -433,7 +455,9 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
         raise SettingsError(problem) from error
 
 
-def absent_nodes(placement: Placement, machines: Sequence[Machine], ray_address: str) -> list[str]:
+def absent_nodes(
+    placement: Placement, machines: Sequence[Machine], ray_address: str, spread: bool = False
+) -> list[str]:
     """Return the names of the storage nodes whose machines are not among `machines`.
 
     Raises SettingsError if that is true of all nodes. `ray_address` is only for the error message.
@@ -449,11 +473,16 @@ def absent_nodes(placement: Placement, machines: Sequence[Machine], ray_address:
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
+        advice = (
+            "start Ray on the machines that have these disks, mounted at the same path as before"
+            if spread
+            else f"start Ray on each with --labels={MACHINE}=NAME, where NAME is the machine's name"
+            " in this list"
+        )
         raise SettingsError(
             f"the data of cluster {name!r} is on the machines"
             f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray_address} has"
-            f" none of them; start Ray on each with --labels={MACHINE}=NAME, where NAME is the"
-            " machine's name in this list"
+            f" none of them; {advice}"
         )
     return away
 
@@ -548,7 +577,8 @@ def _holds_other_files(folder: Path) -> bool:
         return False
     try:
         # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
-        is_empty = all(file.name.startswith(f".{CHARTER_FILE}.") for file in folder.iterdir())
+        names = {file.name for file in folder.iterdir()} - {NAME_FILE}
+        is_empty = all(name.startswith(f".{CHARTER_FILE}.") for name in names)
     except OSError as error:
         raise DataDirectoryError(
             f"the data directory {folder} cannot be read ({error.strerror}); check its permissions"
@@ -563,6 +593,7 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
         **cluster.charter.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
         **{name: value for name, value in _defaults(cluster).items() if value},
+        **({"spread": True} if cluster.spread else {}),
     }
     path = cluster.folder / CHARTER_FILE
     try:
@@ -596,7 +627,8 @@ def _read(path: Path, name: str = "") -> StoredCluster:
             )
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
         port = plain_port(content.get("redis_port"))
-        return StoredCluster(path.parent, charter, known, False, memory, encrypt, port)
+        spread = bool(content.get("spread"))
+        return StoredCluster(path.parent, charter, known, False, memory, encrypt, port, spread)
     except DataDirectoryError:
         raise
     except (OSError, ValueError, KeyError, TypeError, CharterError) as error:

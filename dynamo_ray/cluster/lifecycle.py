@@ -42,11 +42,10 @@ from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
-    MIN_POOL,
+    AUTO,
     PoolError,
     Scaling,
     pool_names,
-    pool_size,
     with_leave_records,
 )
 from dynamo_ray.core.settings import Limits, Times, check_names
@@ -167,27 +166,31 @@ class Cluster(NodeChanges):
         return fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
 
     def scale_coordinators(
-        self, count: int, *, host: str | None = None, dry_run: bool = False
+        self, count: int | str, *, host: str | None = None, dry_run: bool = False
     ) -> Scaling:
-        """Change the number of coordinators to `count` (1 to 64); return which ones start and stop.
+        """Change the number of coordinators to `count`; return which ones start and stop.
 
-        Afterwards the coordinators are named c1 to cN. A coordinator that stops gets five seconds
+        The number stays fixed until the cluster stops. "auto" restores the default, which on
+        several machines is one coordinator beside each node.
+
+        A fixed number of them are named c1 to cN. A coordinator that stops gets five seconds
         to finish its requests, and its clients retry on the others. New coordinators listen at
         `host`, by default the host of the existing ones. Clients notice the change within about
         five seconds. With `dry_run`, only the plan is returned.
 
         Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
         """
-        from dynamo_ray.actors import fleet, pool
+        from dynamo_ray.actors import fleet, pool, pool_setting
 
-        count = len(_pool(count))
+        names = () if isinstance(count, str) and count == AUTO else _pool(count)
         dry_run = bool_of("dry_run", dry_run)
-        plan = pool.plan(self.name, count)
+        place = fleet.locate(self.name)
+        plan = pool.plan(place, names or [*fleet.default_homes(place)])
         if dry_run:
             return plan
-        place = fleet.locate(self.name)
-        if host is not None:
-            _machines(host)  # raises if the machines are labelled: each uses its own address
+        has_machines = any(member.machine for member in place.charter.members)
+        _check_no_host(host, has_machines)
+        pool_setting.set_automatic(place.charter.cluster_id, has_machines and not names)
         self.addresses = pool.scale(place, plan, host or place.host).addresses
         profiles.save_addresses(self.name, self.charter.cluster_id, self.addresses)
         return plan
@@ -238,6 +241,8 @@ class Cluster(NodeChanges):
         if self._is_stopped:
             return
         fleet.stop(list(fleet.members(self.name).values()))
+        if late := fleet.members(self.name):  # a coordinator may just have recreated a member
+            fleet.stop(list(late.values()))
         profiles.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
         if fleet.clusters():
@@ -280,6 +285,7 @@ def start(
     nodes_per_machine: int | str | None = None,
     encrypt: str | None = None,
     redis_port: int | str | None = None,
+    spread: bool = False,
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
 
@@ -298,10 +304,13 @@ def start(
     node. A percentage (default "50%") of the machine's memory is shared by the nodes on it. Later
     starts keep the last value given.
 
-    If the Ray nodes have machine labels (docs/machines.md), each machine gets one node by default,
-    with that machine's zone and address. A node uses at most one core, so to use more, set
+    With `spread`, or if the Ray nodes have machine labels (docs/machines.md), each machine of the
+    Ray cluster gets one node by default, with that machine's zone and address. Otherwise all copies
+    share one machine. This is fixed at creation. A node uses at most one core, so to use more, set
     `nodes_per_machine` to a number or to "cores"; this also works on a single machine.
-    `coordinators` defaults to 2, or to half the number of nodes if `nodes_per_machine` is set.
+
+    On several machines, each node has a coordinator beside it, unless `coordinators` fixes their
+    number. One machine has 2, or half as many as nodes if `nodes_per_machine` is set.
 
     `encrypt` turns on TLS for all connections (docs/encryption.md). It is "secret" for a key
     derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the path
@@ -333,6 +342,7 @@ def start(
         nodes_per_machine=nodes_per_machine,
         encrypt="" if encrypt is None else encrypt,
         redis_port=redis_port,
+        spread=bool_of("spread", spread),
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
@@ -374,14 +384,15 @@ def _start(
             host,
         )
     profiles.check_mounted(name, folder)
-    machines = _machines(host)
+    arguments = _with_machines(arguments, folder, host)
+    machines = arguments.machines
     if not machines:
         directory.check_start(folder, name, arguments)
         directory.check_not_running(folder, name)
         directory.check_writable(folder)
         redis.check_free(arguments, host or LOOPBACK, fleet.ray_address())
     directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
-    stored = directory.create_or_read(folder, name, replace(arguments, machines=machines))
+    stored = directory.create_or_read(folder, name, arguments)
     stored = redis.to_start_with(stored, arguments)
     address = fleet.ray_address()
     profile = profiles.Profile(
@@ -497,7 +508,7 @@ def _way(addresses: Sequence[str], token: str, **defaults: Any) -> Way:
     return Way(address=",".join(addresses), token=token, defaults=tuple(sorted(defaults.items())))
 
 
-def _pool(count: int) -> tuple[str, ...]:
+def _pool(count: int | str) -> tuple[str, ...]:
     try:
         return pool_names(whole_number("coordinators", count))
     except PoolError as error:
@@ -511,16 +522,50 @@ def machines(ray_address: str) -> list[Machine]:
     return placement.machines()
 
 
+def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
+    """Return `arguments` with the machines that `start` would use. Changes nothing."""
+    from dynamo_ray.actors import fleet
+
+    stored = directory.read_stored(folder)
+    if not (stored.spread if stored else arguments.spread):
+        return replace(arguments, machines=machines(ray_address))
+    fleet.attach_ray(ray_address)
+    return _with_machines(arguments, folder, None, dry_run=True)
+
+
+def _with_machines(
+    arguments: StartArguments, folder: Path, host: str | None, dry_run: bool = False
+) -> StartArguments:
+    from dynamo_ray.actors import placement
+
+    stored = directory.read_stored(folder)
+    if stored is None and arguments.spread and placement.has_labels():
+        arguments = replace(arguments, spread=False)  # the labels say which machines hold data
+    if not (stored.spread if stored else arguments.spread):
+        return replace(arguments, machines=_machines(host))
+    _check_no_host(host, True)
+    path = str(folder.absolute())
+    placement.forget_disks(path)
+    if stored:
+        return replace(arguments, machines=placement.named_disks(path))
+    return replace(arguments, machines=placement.spread_machines(path, arguments.copies, dry_run))
+
+
 def _machines(host: str | None) -> list[Machine]:
     from dynamo_ray.actors import placement
 
     machines = placement.machines()
-    if machines and host is not None:
-        raise BadRequestError(
-            f"host={host} cannot be used when Ray nodes have the label {MACHINE}, because each"
-            " member then listens at the address of the Ray node that it runs on; omit host"
-        )
+    _check_no_host(host, bool(machines))
     return machines
+
+
+def _check_no_host(host: str | None, has_machines: bool) -> None:
+    if has_machines and host is not None:
+        raise BadRequestError(
+            f"host={host} cannot be used when Ray nodes have the label {MACHINE}, or with --spread,"
+            " because each member then listens at the address of the Ray node that it runs on; omit"
+            " host"
+        )
 
 
 def _undo(stored: StoredCluster) -> None:
@@ -536,18 +581,17 @@ def _undo(stored: StoredCluster) -> None:
 def _launch(
     stored: StoredCluster, host: str, names: Sequence[str], machines: Sequence[Machine]
 ) -> Cluster:
-    from dynamo_ray.actors import fleet, placement, pool
+    from dynamo_ray.actors import fleet, placement, pool, pool_setting
 
     charter, folder = stored.charter, stored.folder.absolute()
     machine_names = [machine.name for machine in machines] or [""]
     present = stored.placement(machine_names, placement.do_on)
-    absent = directory.absent_nodes(present, machines, fleet.ray_address())
-    if not names:
-        count = pool_size(len(present.ring.members)) if charter.nodes_per_machine else MIN_POOL
-        names = pool_names(count)
+    absent = directory.absent_nodes(present, machines, fleet.ray_address(), stored.spread)
+    spread_dir = str(folder) if stored.spread else ""
     place = fleet.ClusterInfo(
-        charter, present.view, stored.secrets, stored.node_memory, stored.encrypt
+        charter, present.view, stored.secrets, stored.node_memory, stored.encrypt, spread_dir
     )
+    homes = dict.fromkeys(names, "") or fleet.default_homes(place)
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
     try:
@@ -557,13 +601,16 @@ def _launch(
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
         up = {name: handle for name, handle in nodes.items() if name not in absent}
         described = fleet.wait_until_up(up)
-        _log.info("the nodes are up; starting %d coordinators", len(names))
+        _log.info("the nodes are up; starting %d coordinators", len(homes))
         # The nodes' views may still list extra coordinators from an earlier start.
         view = fleet.merged(View(), described.values())
-        view = with_leave_records(view, names, time.time_ns() // 1_000_000)
+        view = with_leave_records(view, homes, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
         redis.publish(stored)
-        coordinators, view = pool.begin(replace(place, view=view), names, host)
+        pool_setting.set_automatic(charter.cluster_id, False)  # until the pool is complete
+        coordinators, view = pool.begin(replace(place, view=view), homes, host)
+        if not names and any(member.machine for member in charter.members):
+            pool_setting.set_automatic(charter.cluster_id, True)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
         redis.wait_until_open(stored)

@@ -22,7 +22,7 @@ from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.levels import published_level
-from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, least_loaded
+from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
 from dynamo_ray.core.membership.replacement import machine_for_replacement
@@ -67,7 +67,7 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
     return placement, Transfers(len(placement.under_way), keys, size, moving), described
 
 
-def commit(name: str, forced: bool = False) -> int:
+def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     """Request the slot moves that would balance the ring, and return their number.
 
     Does nothing and returns 0 while other slots are moving. Unless `forced` is set, raises
@@ -78,7 +78,7 @@ def commit(name: str, forced: bool = False) -> int:
     placement, _, described = observe(name)
     if placement.under_way:
         return 0
-    plan = _checked(node_plans.balance_planner(), placement, described, forced)
+    plan = _checked(node_plans.balance_planner(known), placement, described, forced)
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
@@ -87,19 +87,23 @@ def commit(name: str, forced: bool = False) -> int:
 
 
 def settle(
-    name: str, timeout_s: float, moved: OnTransfers = no_progress, forced: bool = False
+    name: str,
+    timeout_s: float,
+    moved: OnTransfers = no_progress,
+    forced: bool = False,
+    known: Plan | None = None,
 ) -> None:
     """Request slot moves and wait until the ring is balanced, calling `moved` with the progress.
 
     Unless `forced` is set, raises UnsafeChangeError if a partition to be moved has fewer than W
     live copies. Raises TimeoutError after `timeout_s`. Moves that have begun continue in both
-    cases.
+    cases. `known` is a plan that saves planning again, if the ring has not changed since.
     """
 
     def remaining() -> str:
         _, transfers, _ = observe(name)
         moved(transfers)
-        count = transfers.left or commit(name, forced)
+        count = transfers.left or commit(name, forced, known)
         return f"{count} partition copies are still being moved" if count else ""
 
     _wait_while(remaining, timeout_s)
@@ -183,16 +187,16 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | None:
-    from dynamo_ray.actors.placement import machines
+    from dynamo_ray.actors import fleet
 
     used = [member.machine for member in placement.ring.members]
     if not any(used):
         return None
-    present = machines()
+    present = fleet.machines(fleet.locate(placement.charter.name))
     if not present:
         raise BadRequestError(
-            f"cannot add a node to cluster {placement.charter.name!r}, because no machine with the"
-            f" Ray label {MACHINE} answers; check that Ray is running on the machines"
+            f"cannot add a node to cluster {placement.charter.name!r}, because no machine that can"
+            " hold its data answers; check that Ray is running on the machines"
             " (docs/machines.md)"
         )
     by_cores = placement.charter.nodes_per_machine == CORES
@@ -210,10 +214,20 @@ def join(
 ) -> str:
     from dynamo_ray.actors import fleet
 
-    _plan(name, node_plans.add_planner(site.member), forced)
+    plan = _plan(name, node_plans.add_planner(site.member), forced)
     fleet.join(name, site.member, site.folder, View())
-    settle(name, timeout_s, moved, forced)
+    _adjust_pool(name)
+    settle(name, timeout_s, moved, forced, plan)
     return site.member.name
+
+
+def _adjust_pool(name: str) -> None:
+    from dynamo_ray.actors import pool
+
+    try:
+        pool.reconcile(name)
+    except UnavailableError as error:  # the other coordinators serve, so the change can go on
+        _warn(f"a coordinator did not start ({error}); the cluster keeps trying")
 
 
 def _warn(text: str) -> None:
@@ -237,6 +251,8 @@ def replace(
     member = member_of(plan.after, site.member.name)
     fleet.end(name, old)
     fleet.join(name, member, site.folder, View(ends={gone: member.node}))
+    fleet.end(name, old)  # actors/homing.py may have restarted it while it was still in the ring
+    _adjust_pool(name)
 
     def remaining() -> str:
         count = doubted(name, member.name)
@@ -378,6 +394,7 @@ class NodeChanges:
         fleet.publish(self.name, placement.learn(end).view)
         time.sleep(1.0)  # let the node redirect late requests to the new owners
         fleet.end(self.name, name)
+        _adjust_pool(self.name)
 
     def replace_node(
         self,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
@@ -54,7 +55,12 @@ def check_zone(ring: Ring, given: str) -> str:
 
 
 def add_planner(member: Member) -> Planner:
-    return lambda ring, states: _validated(lambda: plan(ring, add=[member]))
+    return lambda ring, states: _validated(lambda: _plan_join(ring, member))
+
+
+@lru_cache(maxsize=1)  # a command shows the plan, and checks it again once it is confirmed
+def _plan_join(ring: Ring, member: Member) -> Plan:
+    return plan(ring, add=[member])
 
 
 def weight_planner(name: str, weight: float) -> Planner:
@@ -86,8 +92,15 @@ def weight_planner(name: str, weight: float) -> Planner:
     return planner
 
 
-def balance_planner() -> Planner:
-    return lambda ring, states: plan_rebalance(ring)
+def balance_planner(known: Plan | None = None) -> Planner:
+    """Return a function that plans balancing the ring. It reuses `known` if that still applies."""
+
+    def planner(ring: Ring, states: States) -> Plan:
+        if known and ring.slots == known.before.slots and {*ring.members} == {*known.after.members}:
+            return Plan(ring, known.after, frozenset())
+        return plan_rebalance(ring)
+
+    return planner
 
 
 def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
@@ -121,8 +134,8 @@ def _check_spread(change: Plan, old: Member, new: Member, states: States) -> Non
         return
     raise BadRequestError(
         f"replacing node {old.name!r} on the machines that are up would put two copies of a key"
-        f" {shared}; start Ray on {where} with the label {MACHINE} (docs/machines.md), or force the"
-        " change (--force, or force=True)"
+        f" {shared}; start Ray on {where} with the label {MACHINE} (docs/machines.md; --spread"
+        " needs no label), or force the change (--force, or force=True)"
     )
 
 
@@ -138,6 +151,25 @@ def spread_warning(change: Plan) -> str:
     return (
         f"{LESS_SPREAD} {now} instead of {was} {place}s, so one failed {place} can take several of"
         f" them; to avoid that, add a node for another {place} first"
+    )
+
+
+def zone_notice(change: Plan) -> str:
+    """Return a sentence if a new node relieves only its own zone, and other zones are smaller."""
+    old = {one.node: one for one in change.before.members}
+    zones = {one.zone for one in change.after.members if one.node not in old}
+    if change.dead or len(zones) != 1 or {old[move.giver].zone for move in change.moves} != zones:
+        return ""
+    weights: dict[str, float] = {}
+    for one in change.after.members:
+        weights[one.zone] = weights.get(one.zone, 0) + one.weight
+    (zone,) = zones
+    smaller = sorted(name for name, weight in weights.items() if 0 < weight < weights[zone])
+    if not smaller:
+        return ""
+    return (
+        f"the new node relieves only zone {zone!r}, because a key's copies stay in separate zones;"
+        f" for more capacity, also add a node in {' and in '.join(map(repr, smaller))}"
     )
 
 

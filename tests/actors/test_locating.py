@@ -66,10 +66,13 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
 
 def test_next_member_is_queried_only_if_previous_is_silent(actors: Actors) -> None:
     assert fleet.locate("carts").charter.name == "carts"
-    assert actors.asked == ["c1"]
+    assert len(actors.asked) == 1
+    for _ in range(64):
+        fleet.locate("carts")
+    assert {*actors.asked} == {"c1", "c2"}, "lookups are spread over the coordinators"
     actors.hang, actors.asked = {"c1", "c2"}, []
     assert fleet.locate("carts").charter.name == "carts"
-    assert actors.asked == ["c1", "c2", "n1"]
+    assert [name[0] for name in actors.asked] == ["c", "c", "n"]
 
 
 def test_lookup_time_is_limited_if_all_members_hang(actors: Actors) -> None:

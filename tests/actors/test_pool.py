@@ -90,5 +90,5 @@ def test_coordinator_pool_scales_under_load_without_failed_request(
     assert names(cluster) == ["c1", "c2"] == fleet.member_names(cluster.name, fleet.COORDINATOR)
     assert len(cluster.addresses) == 7 == len(dynamo_ray.attach(cluster.name).addresses)
     assert cluster.scale_coordinators(2, dry_run=True).starts == ()
-    with pytest.raises(dynamo_ray.BadRequestError, match="1 to 64 coordinators, not 0"):
+    with pytest.raises(dynamo_ray.BadRequestError, match="1 to 10000 coordinators, not 0"):
         cluster.scale_coordinators(0)

@@ -69,6 +69,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr(relocation.fleet, "survey", ray.survey)
     monkeypatch.setattr(relocation.fleet, "find", lambda *name: "/".join(name))
     monkeypatch.setattr(relocation.fleet, "create", ray.create)
+    monkeypatch.setattr(relocation.fleet.pool_setting, "is_automatic", lambda cluster_id: True)
     monkeypatch.setattr(relocation.fleet.placement, "machines", lambda: [])
     monkeypatch.setattr(relocation.fleet.placement, "pinned", lambda machine: {"on": machine})
     return ray

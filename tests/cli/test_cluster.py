@@ -609,7 +609,8 @@ def test_coordinator_scale_shrinks_pool_or_changes_nothing(dr: Command, fake: Fa
     assert done.code == 0 and done.out == b"" and "end c2\n" in done.err
     done = dr("coordinator", "scale", "2", "--json")
     assert done.json["started"] == done.json["ended"] == []
-    assert "has c1, c2 already" in done.err and fake.scaled == [1]
+    assert "has c1, c2 already" in done.err
+    assert fake.scaled == [1, 2], "the number must become fixed, even if it is the present one"
 
 
 @pytest.mark.parametrize(

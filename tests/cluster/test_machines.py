@@ -119,7 +119,7 @@ def test_each_machine_has_one_node_and_the_head_none(carts: Machines) -> None:
 
 
 def test_coordinators_are_on_different_machines(carts: Machines) -> None:
-    assert carts.addresses_of_pool() == [ONE, TWO]
+    assert carts.addresses_of_pool() == [ONE, TWO, THREE]
 
 
 def test_nodes_listen_only_on_address_of_their_machine(carts: Machines) -> None:
@@ -164,13 +164,14 @@ def test_cluster_survives_machine_crash_and_restart(carts: Machines) -> None:
     result = under_load(carts, host.crash)
     assert result["failed"] == [] and result["lost"] == [] and result["gap_s"] < GAP_S, result
     assert carts.states() == {"n1": "up", "n2": "down", "n3": "up"}
-    either = [ONE, ONE], [ONE, THREE]  # Ray may pick either remaining machine
+    either = [ONE, ONE, THREE], [ONE, THREE, THREE]  # Ray may pick either remaining machine
     wait(lambda: carts.addresses_of_pool() in either, 60, "a coordinator's new machine")
     carts.start_worker("m2")
     wait(lambda: is_whole(carts), 120, "a whole cluster")
     n2 = next(one for one in carts.status()["nodes"] if one["name"] == "n2")
     assert n2["address"].startswith(f"{host.address}:"), "n2 must restart on its own machine"
     assert n2["recovery"]["records"] > 0, "n2 must have recovered its data"
+    wait(lambda: carts.addresses_of_pool() == [ONE, TWO, THREE], 120, "the return of c2")
 
 
 @pytest.mark.timeout(900 + 2 * CUT_S)
@@ -241,9 +242,7 @@ def test_majority_side_of_network_partition_keeps_working(carts: Machines) -> No
     The head, which runs the GCS, is on the minority side.
     """
     away = [carts.hosts["m2"], carts.hosts["m3"]]
-    for count in (1, 2):  # after a machine crash, both may be on the same side
-        carts.store(f"coordinator scale {count} -c carts --yes")
-    wait(lambda: carts.addresses_of_pool() == [ONE, TWO], 30, "a coordinator on each side")
+    wait(lambda: carts.addresses_of_pool() == [ONE, TWO, THREE], 120, "a coordinator on each side")
     profile(carts, "m2")
 
     def split() -> None:

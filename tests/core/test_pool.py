@@ -141,4 +141,4 @@ def test_coordinator_with_most_outstanding_work_is_never_first() -> None:
 
 
 def test_pool_size_is_half_the_node_count_within_bounds() -> None:
-    assert [pool_size(nodes) for nodes in (1, 3, 5, 16, 32, 1000)] == [2, 2, 2, 8, 16, MAX_POOL]
+    assert [pool_size(nodes) for nodes in (1, 3, 5, 16, 32, 1000)] == [2, 2, 2, 8, 16, 500]

@@ -6,13 +6,15 @@
 
 A Ray node without the machine label holds no data. Each storage node is tied to a machine name
 permanently, because Ray node ids change on every restart and addresses may change too.
+
+A cluster created with `spread` needs no labels, because its machines' names are on their disks.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dynamo_ray.core.settings import SettingsError
 
@@ -32,6 +34,26 @@ class Machine:
     zone: str
     address: str
     cores: int = field(default=1, compare=False)
+    ray_nodes: tuple[str, ...] = field(default=(), compare=False)  # the ids of those that answer
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """What a Ray node finds at the path of the data directory."""
+
+    name: str = ""
+    identity: str = ""  # equal for Ray nodes that see the same directory on the same host
+    cores: int = 1
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RayNode:
+    id: str
+    labels: Mapping[str, str]
+    address: str
+    is_head: bool
+    disk: Disk
 
 
 def zone_from(name: str) -> str:
@@ -51,8 +73,7 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
     found: dict[str, Machine] = {}
     for labels, ray_address in ray_nodes:
         if name := labels.get(MACHINE, ""):
-            zone = labels.get(ZONE) or labels.get(RAY_ZONE, "")
-            machine = Machine(name, zone, labels.get(ADDRESS) or ray_address)
+            machine = machine_from(name, labels, ray_address)
             known = found.setdefault(name, machine)
             if known != machine:
                 raise SettingsError(
@@ -61,6 +82,57 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
                     " machine a name of its own"
                 )
     return interleave_zones(found.values())
+
+
+def machine_from(name: str, labels: Mapping[str, str], ray_address: str) -> Machine:
+    zone = labels.get(ZONE) or labels.get(RAY_ZONE, "")
+    return Machine(name, zone, labels.get(ADDRESS) or ray_address)
+
+
+def disks_to_name(ray_nodes: Sequence[RayNode], copies: int) -> list[RayNode]:
+    """Return the Ray nodes whose disks have no name yet and should hold data.
+
+    Ray's head holds data only if the other machines are too few for `copies` copies, because no
+    member can be restarted while it is down.
+    """
+    usable = [one for one in ray_nodes if not one.disk.problem]
+    workers = [one for one in usable if not one.is_head]
+    are_enough = len({one.disk.identity for one in workers}) >= copies
+    return [one for one in (workers if are_enough else usable) if not one.disk.name]
+
+
+def machines_on_disks(ray_nodes: Sequence[RayNode]) -> tuple[list[Machine], list[str]]:
+    """Return (a machine for each named disk, a sentence for each disk that cannot be used).
+
+    Ray nodes that share a directory on one host are one machine. A name that appears on several
+    hosts is not used, because it does not tell where the data is.
+    """
+    named: dict[str, list[RayNode]] = {}
+    found, problems = [], []
+    for one in sorted(ray_nodes, key=lambda one: (one.is_head, one.address, one.id)):
+        if one.disk.problem:
+            problems.append(f"the machine at {one.address} is not used: {one.disk.problem}")
+        elif one.disk.name:
+            named.setdefault(one.disk.name, []).append(one)
+    for name, group in named.items():
+        if len({one.disk.identity for one in group}) > 1:
+            problems.append(
+                f"the machines at {', '.join(one.address for one in group)} are not used, because"
+                f" each has the disk name {name!r}; put the data directory on a local disk if it"
+                " is shared, or delete it from a cloned disk"
+            )
+            continue
+        first, ids = group[0], tuple(one.id for one in group)
+        machine = machine_from(name, first.labels, first.address)
+        found.append(replace(machine, cores=first.disk.cores, ray_nodes=ids))
+    return interleave_zones(found), problems
+
+
+def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
+    """Return a sentence if a cluster whose nodes are on `machines` has all copies on one."""
+    if copies < 2 or len({*machines}) > 1:
+        return ""
+    return f"all {copies} copies share one machine; for several, create a cluster with --spread"
 
 
 def interleave_zones(machines: Iterable[Machine]) -> list[Machine]:

@@ -1,8 +1,9 @@
 """The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-A pool of k coordinators uses the names c1 to ck. A coordinator leaves by publishing a membership
-record with an empty host, which tells clients to stop using it. A later coordinator with the same
-name overrides that record by publishing a newer one.
+On several machines, each node has a coordinator beside it by default. A pool with a fixed size of k
+uses the names c1 to ck. A coordinator leaves by publishing a membership record with an empty host,
+which tells clients to stop using it. A later coordinator with the same name overrides that record
+by publishing a newer one.
 """
 
 # A command may also publish such a record for an unresponsive coordinator, which stops serving when
@@ -17,7 +18,9 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.values import value
 
-MIN_POOL, MAX_POOL = 2, 64
+MIN_POOL = 2
+MAX_POOL = 10_000  # only catches typing errors, each of which would start that many processes
+AUTO = "auto"
 NO_HOST = ""
 LEAVING = "leaving"
 TIME_BYTES, RANDOM_BYTES = 6, 8
@@ -35,7 +38,7 @@ class Scaling:
 
 
 def pool_names(count: int) -> tuple[str, ...]:
-    """Return the coordinator names c1 to c<count>. Raises PoolError unless `count` is 1 to 64."""
+    """Return the coordinator names c1 to c<count>. Raises PoolError for an invalid `count`."""
     # The command line and clients outside Ray always need at least one coordinator.
     if type(count) is not int or not 1 <= count <= MAX_POOL:
         raise PoolError(
@@ -46,10 +49,10 @@ def pool_names(count: int) -> tuple[str, ...]:
 
 
 def pool_size(nodes: int) -> int:
-    """Return the number of coordinators to run for `nodes` storage nodes: about half as many."""
+    """Return the number of coordinators for `nodes` nodes on one machine: about half as many."""
     # An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
     # together (benchmarks/scaling.py).
-    return min(max(MIN_POOL, nodes // 2), MAX_POOL)
+    return max(MIN_POOL, nodes // 2)
 
 
 def default_pool(nodes: Collection[Member], nodes_per_machine: str = "") -> dict[str, str]:
@@ -71,14 +74,25 @@ def coordinator_of(node: str) -> str:
     return f"c{node[1:]}" if is_numbered else f"c-{node}"
 
 
+def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict[str, str]:
+    """Return those entries of the pool `homes` whose coordinators run on another machine."""
+    return {
+        one.name: home for one in records if (home := homes.get(one.name)) and home != one.machine
+    }
+
+
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
-    """Return which coordinators to start and to stop so that the pool has `count` of them.
+    """Return which coordinators to start and to stop so that the pool has `count` of them."""
+    return scaling_to(pool_names(count), present)
+
+
+def scaling_to(wanted: tuple[str, ...], present: Mapping[str, str]) -> Scaling:
+    """Return which coordinators to start and to stop so that the pool consists of `wanted`.
 
     `present` maps the name of each existing coordinator to its status, such as "up" or "leaving".
     """
     # A coordinator that an interrupted command left "leaving" is stopped, and started anew if it
     # is still needed.
-    wanted = pool_names(count)
     staying = {name for name, state in present.items() if name in wanted and state != LEAVING}
     starts = tuple(name for name in wanted if name not in staying)
     return Scaling(wanted, starts, tuple(sorted(present.keys() - staying, key=_by_number)))

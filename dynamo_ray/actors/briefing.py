@@ -1,0 +1,54 @@
+"""A member's brief status for commands that poll, whose size does not grow with the cluster.
+
+It has only the parts of the member's view that differ from the caller's. The functions are pickled
+by value, so that they also run in members of older releases.
+"""
+
+from __future__ import annotations
+
+import sys
+from hashlib import blake2b
+from typing import Any
+from zlib import crc32
+
+import msgpack
+from ray import cloudpickle
+
+FIELDS = ("state", "problem", "pid", "data_dir", "handover", "owned", "doubted", "hints", "strays")
+BUCKETS = 128
+Bucket = list[tuple[int, list[Any]]]  # rows of a view, each with the number of its table
+
+
+def digests(view_rows: list[Any]) -> list[bytes]:
+    return [_digest(bucket) for bucket in _buckets(view_rows)]
+
+
+def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
+    """Return the brief status of `actor`. `known` has the digests of the caller's view."""
+    status = actor.describe()
+    answer = {name: status[name] for name in FIELDS if name in status}
+    if "view" in status:
+        news: list[list[Any]] = [[] for _ in status["view"]]
+        for bucket, digest in zip(_buckets(status["view"]), known, strict=True):
+            if _digest(bucket) != digest:
+                for table, row in bucket:
+                    news[table].append(row)
+        if any(news):
+            answer["view"] = news
+    return answer
+
+
+def _buckets(view_rows: list[Any]) -> list[Bucket]:
+    buckets: list[Bucket] = [[] for _ in range(BUCKETS)]
+    for table, rows in enumerate(view_rows):
+        for row in rows:
+            key = row[0] if isinstance(row[0], int) else crc32(row[0])
+            buckets[key % BUCKETS].append((table, row))
+    return buckets
+
+
+def _digest(bucket: Bucket) -> bytes:
+    return blake2b(msgpack.packb(bucket), digest_size=8).digest()
+
+
+cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

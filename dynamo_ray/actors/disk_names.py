@@ -1,0 +1,64 @@
+"""The file that names a machine's disk, in a cluster that was created with `spread`. Needs no Ray.
+
+The file is in the cluster's data directory, beside the nodes' directories, so the name follows the
+data. A name is partly random, so an empty disk never gets the name of a lost one.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from pathlib import Path
+
+from dynamo_ray.core.membership.machines import Disk
+from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.profiles import write_private
+from dynamo_ray.server.host import cores
+
+NAME_FILE = "MACHINE"
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+
+
+def name_in(folder: Path) -> str:
+    """Return the name of the disk with the data directory `folder`, or "" if it has none."""
+    try:
+        return (folder / NAME_FILE).read_text("ascii", "replace").strip()
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+
+
+def inspect(folder: Path, give_name: bool = False) -> Disk:
+    """Describe the disk that has `folder`. With `give_name`, first name it if it has no name."""
+    try:
+        if give_name and not name_in(folder):
+            _give_name(folder)
+        name = name_in(folder)
+        if name and not re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", name):
+            return Disk(problem=f"{folder / NAME_FILE} holds no valid name; restore that file")
+        found = next(one for one in (folder, *folder.parents) if one.exists()).stat()
+        host = BOOT_ID.read_text().strip() if BOOT_ID.exists() else socket.gethostname()
+    except OSError as error:
+        why = f"{folder} cannot be used ({error.strerror}); check its disk and permissions"
+        return Disk(problem=why)
+    return Disk(name, f"{host}/{found.st_dev}/{found.st_ino}", cores())
+
+
+def _give_name(folder: Path) -> None:
+    host = re.sub("[^A-Za-z0-9]+", "-", socket.gethostname().partition(".")[0])[:40].strip("-")
+    write_private(folder / NAME_FILE, f"{host or 'm'}-{os.urandom(4).hex()}\n", overwrite=False)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)  # the name must not be lost while the data survives
+    finally:
+        os.close(descriptor)
+
+
+def check(folder: Path, machine: str) -> None:
+    """Raise DataDirectoryError unless `folder` is on the disk named `machine`."""
+    if (found := name_in(folder)) != machine:
+        raise DataDirectoryError(
+            f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"
+            f" {f'says {found!r}' if found else 'is missing'}; mount the right disk, or use"
+            " `dynamo-ray node replace` if it is lost"
+        )

@@ -1,0 +1,116 @@
+"""Brings members back to their machines, where Ray's own restarts cannot.
+
+- In a cluster created with `spread`, actors are pinned to Ray node ids, which change whenever Ray
+  restarts on a machine. Such an actor is created anew on the Ray node that has its disk now.
+- A coordinator that Ray restarted on another machine returns once its node answers again.
+- A change of the pool that was interrupted is finished.
+
+The first coordinator that answers does this for all other members, and the second for the first.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from dynamo_ray.actors import fleet, placement, pool
+from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
+from dynamo_ray.actors.relocation import SILENT_S
+from dynamo_ray.actors.rolling_restart import is_upgrading
+from dynamo_ray.core.membership.pool import displaced, serving
+from dynamo_ray.core.membership.slots import placed
+
+POLL_S = 10.0
+SAMPLE = 3
+_log = logging.getLogger("dynamo_ray.pool")
+
+
+class Repair(NamedTuple):
+    member: str
+    run: Callable[[], None]
+    # How long the repair must have been needed. A command may be about to do the same.
+    after_s: float = POLL_S / 2
+
+
+def watch(cluster: str, me: str, stopping: threading.Event) -> None:
+    """Poll for members that are not on their machines, until the coordinator `me` is stopping."""
+    since: dict[str, float] = {}
+    while not stopping.wait(POLL_S):
+        try:
+            repairs, now = needed(cluster, me), time.monotonic()
+            since = {one.member: since.get(one.member, now) for one in repairs}
+            for one in repairs:
+                if now - since[one.member] >= one.after_s and not stopping.is_set():
+                    del since[one.member]
+                    one.run()
+        except Exception as error:  # Ray's head node may be down
+            since = {}
+            _log.warning("could not return members to their machines, will retry: %s", error)
+
+
+def needed(cluster: str, me: str) -> list[Repair]:
+    """Return the repairs that are needed now and that fall to the coordinator `me`."""
+    before = pool.answering_before(cluster, me, 2)
+    if len(before) > 1 or is_upgrading(cluster):
+        return []
+    info = fleet.locate(cluster)
+    homes, records = fleet.coordinator_homes(info), serving(info.view)
+    repairs = {}
+    if away := displaced(homes, records):
+        nodes = [one for one in info.view.nodes().values() if one.machine in away.values()]
+        up = fleet.answering(cluster, NODE, [one.name for one in nodes])
+        back = {one.machine for one in nodes if one.name in up}
+        for name, home in away.items():
+            if home in back and name != me:
+                repairs[name] = Repair(name, partial(pool.move, info, name, home))
+    if before:
+        return [one for one in repairs.values() if one.member in before]
+    if info.spread_dir:
+        _share_addresses(info)
+        repairs |= {one.member: one for one in _stranded(info) if one.member != me}
+    names = {*fleet.member_names(cluster, COORDINATOR)}
+    if homes and not homes.keys() == names == {one.name for one in records}:
+        repairs[""] = Repair("", partial(pool.reconcile, cluster))
+    return list(repairs.values())
+
+
+def _share_addresses(info: ClusterInfo) -> None:
+    """Pass new addresses on through Ray, because gossip cannot if all of them have changed."""
+    cluster = info.charter.name
+    nodes = fleet.members(cluster, NODE)
+    for name in fleet.answering(cluster, NODE, random.sample([*nodes], min(len(nodes), SAMPLE))):
+        view = fleet.merged(info.view, fleet.brief({name: nodes[name]}, info.view, POLL_S).values())
+        if view.nodes() != info.view.nodes():
+            fleet.publish(cluster, fleet.survey(cluster)[0].view)
+            return
+
+
+def _stranded(info: ClusterInfo) -> Iterator[Repair]:
+    """Yield a restart for each silent member whose disk is now on another Ray node."""
+    cluster = info.charter.name
+    nodes = {one.name: one.machine for one in placed(info.charter, info.view).ring.members}
+    coordinators = {one.name: one.machine for one in serving(info.view)}
+    for role, homes in ((NODE, nodes), (COORDINATOR, coordinators)):
+        if not (silent := homes.keys() - fleet.answering(cluster, role, homes)):
+            continue
+        present = {one.name: one for one in placement.named_disks(info.spread_dir)}
+        actors, alive = fleet.members(cluster, role), placement.alive_ids()
+        for name in sorted(one for one in silent if homes[one] in present):
+            pinned = placement.ray_nodes_of(actors[name]) if name in actors else set()
+            if pinned.isdisjoint(present[homes[name]].ray_nodes):
+                repair = Repair(name, partial(_restart, info, role, name))
+                # While Ray lists the old node, it may only be slow, and the new disk a copy.
+                yield repair._replace(after_s=SILENT_S) if pinned & alive else repair
+
+
+def _restart(info: ClusterInfo, role: str, name: str) -> None:
+    cluster = info.charter.name
+    _log.warning("restarting %s %s on the Ray node that has its disk now", role, name)
+    fleet.remove(cluster, role, [name])
+    fleet.recreate(info, role, name, Path(info.spread_dir))

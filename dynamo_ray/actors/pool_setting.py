@@ -1,0 +1,22 @@
+"""Whether a running cluster keeps a coordinator beside each node, stored in Ray's key-value store.
+
+A cluster that an older release started has no entry. Its pool stays as it is, because an operator
+may have chosen its size.
+"""
+
+from __future__ import annotations
+
+from ray.experimental import internal_kv
+
+NAMESPACE = b"dynamo_ray/pool"
+
+
+def is_automatic(cluster_id: bytes) -> bool:
+    return bool(internal_kv._internal_kv_get(cluster_id.hex(), namespace=NAMESPACE))
+
+
+def set_automatic(cluster_id: bytes, is_on: bool) -> None:
+    if is_on:
+        internal_kv._internal_kv_put(cluster_id.hex(), b"auto", namespace=NAMESPACE)
+    else:
+        internal_kv._internal_kv_del(cluster_id.hex(), namespace=NAMESPACE)

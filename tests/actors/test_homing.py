@@ -1,0 +1,101 @@
+"""Tests of which members are brought back to their machines, and by whom, with a fake Ray."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.actors import fleet, homing, placement, pool, pool_setting
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.settings import Settings
+
+NODES = tuple(Member(bytes([i]) * 8, f"n{i}", "", 1.0, f"m{i}") for i in (1, 2, 3))
+CHARTER = Charter(bytes(16), "carts", Settings(partitions=4), NODES)
+
+
+class Fake:
+    """A spread cluster. At first, each machine's Ray node has the machine's name as its id."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.on = {f"{role}{i}": f"m{i}" for role in "nc" for i in (1, 2, 3)}
+        self.disks = {one.machine: one.machine for one in NODES}
+        self.alive, self.silent = {*self.disks}, set[str]()
+        self.is_automatic, self.is_upgrading = True, False
+        patch.setattr(fleet, "locate", self.locate)
+        patch.setattr(fleet, "find", lambda cluster, role, name: name)
+        patch.setattr(
+            fleet, "member_names", lambda _, role: [n for n in self.on if n[0] == role[0]]
+        )
+        patch.setattr(fleet, "answering", lambda _, role, names: {*names} - self.silent)
+        patch.setattr(fleet, "brief", lambda actors, *_: {one: {"state": "up"} for one in actors})
+        patch.setattr(placement, "named_disks", self.named_disks)
+        patch.setattr(placement, "alive_ids", lambda: self.alive)
+        patch.setattr(placement, "ray_nodes_of", lambda name: {self.on[name]})
+        patch.setattr(pool_setting, "is_automatic", lambda _: self.is_automatic)
+        patch.setattr(homing, "is_upgrading", lambda _: self.is_upgrading)
+
+    def locate(self, cluster: str) -> fleet.ClusterInfo:
+        records = []
+        for name, machine in self.on.items():
+            role = fleet.NODE if name[0] == "n" else fleet.COORDINATOR
+            record = MemberRecord(bytes(16), 1, bytes([int(name[1])]) * 8, role, name, "h", 1)
+            records.append(replace(record, machine=machine))
+        return fleet.ClusterInfo(CHARTER, View().with_records(records), [b""], spread_dir="/data")
+
+    def named_disks(self, folder: str) -> list[Machine]:
+        return [Machine(name, "", "", ray_nodes=(at,)) for name, at in self.disks.items()]
+
+    def due(self) -> list[tuple[str, str]]:
+        """Return (coordinator, the member that it would restart) for all repairs."""
+        up = [name for name in self.on if name[0] == "c" and name not in self.silent]
+        return [(me, one.member) for me in up for one in homing.needed("carts", me)]
+
+
+@pytest.fixture
+def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
+    return Fake(monkeypatch)
+
+
+def test_coordinator_is_moved_back_by_another_once_its_node_answers(fake: Fake) -> None:
+    assert fake.due() == []
+    fake.on |= {"c1": "m2", "c3": "m2"}
+    fake.silent = {"n1", "n3"}
+    assert fake.due() == []
+    fake.silent = set()
+    assert fake.due() == [("c1", "c3"), ("c2", "c1")]
+    fake.is_upgrading = True
+    assert fake.due() == []
+    fake.is_upgrading = fake.is_automatic = False
+    assert fake.due() == []
+
+
+def test_node_restarts_only_if_it_is_silent_and_its_disk_is_elsewhere(fake: Fake) -> None:
+    fake.disks["m1"] = "new"
+    assert fake.due() == [], "the node answers, so the other disk is a copy"
+    fake.silent = {"n1", "c1"}
+    assert fake.due() == [("c2", "n1"), ("c2", "c1")]
+    assert homing.needed("carts", "c2")[0].after_s > placement.REPROBE_S
+    fake.alive.remove("m1")
+    assert homing.needed("carts", "c2")[0].after_s < homing.POLL_S
+    del fake.disks["m1"]
+    assert fake.due() == []
+
+
+def test_pool_is_made_to_match_the_ring_unless_its_size_is_fixed(
+    fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes: list[Any] = []
+    monkeypatch.setattr(pool, "scale", lambda _, plan, host: changes.append(plan))
+    fake.on["c4"] = fake.on["c0"] = fake.on.pop("c3")
+    fake.is_automatic = False
+    pool.reconcile("carts")
+    assert changes == [] and fake.due() == []
+    fake.is_automatic = True
+    [repair] = homing.needed("carts", "c0")
+    repair.run()
+    assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]

@@ -1,0 +1,169 @@
+"""Tests of the defaults for several machines, and of machines that are named by their disks."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from dynamo_ray.actors import briefing, disk_names, fleet
+from dynamo_ray.actors.members import NodeActor
+from dynamo_ray.cluster import directory, node_plans
+from dynamo_ray.cluster.directory import StartArguments
+from dynamo_ray.core.membership.machines import (
+    Disk,
+    Machine,
+    RayNode,
+    disks_to_name,
+    machines_on_disks,
+    one_machine_notice,
+    partitions_for,
+)
+from dynamo_ray.core.membership.membership import (
+    NODE_ROLE,
+    MemberRecord,
+    Slot,
+    TransferRequest,
+    View,
+)
+from dynamo_ray.core.membership.pool import default_pool
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.settings import SettingsError
+
+
+def arguments(machines: int, nodes: int | None = None, **settings: Any) -> StartArguments:
+    found = [Machine(f"m{i + 1}", "abc"[i % 3], "") for i in range(machines)]
+    return StartArguments(settings, nodes, (), (), found)
+
+
+def ray_node(address: str, name: str = "", host: str = "") -> RayNode:
+    return RayNode(address, {}, address, address == "head", Disk(name, host or address))
+
+
+@pytest.mark.parametrize(
+    ("machines", "nodes", "partitions"),
+    [(0, None, 256), (0, 64, 512), (3, None, 1024), (256, None, 2048), (100, 1000, 8192)],
+)
+def test_default_partitions(machines: int, nodes: int | None, partitions: int) -> None:
+    assert arguments(machines, nodes).charter("c").settings.partitions == partitions
+    assert arguments(machines, nodes, partitions=400).charter("c").settings.partitions == 400
+
+
+def test_default_partitions_stay_within_limit_of_native_log_encoder() -> None:
+    source = (Path(directory.__file__).parents[1] / "native/records.c").read_text()
+    assert f"MAX_PARTITIONS = {partitions_for(10_000, 256, 10_000)} " in source
+
+
+@pytest.mark.slow
+def test_256_nodes_have_nearly_equal_shares() -> None:
+    slots = arguments(256).charter("c").ring().slots
+    assert max(Counter(slots).values()) <= 1.1 * len(slots) / 256
+
+
+def test_each_node_has_a_coordinator_only_on_several_machines() -> None:
+    nodes = arguments(100).charter("c").members
+    assert default_pool(nodes[1:]) == {f"c{i}": f"m{i}" for i in range(2, 101)}
+    named = [replace(nodes[0], name="big"), replace(nodes[1], name="n0")]
+    assert default_pool(named) == {"c-big": "m1", "c-n0": "m2"}
+    local = arguments(0, 8).charter("c").members
+    assert default_pool(local) == {"c1": "", "c2": ""}
+    assert len(default_pool(local, "cores")) == 4
+
+
+def test_notice_is_for_several_copies_on_one_machine() -> None:
+    assert "all 3 copies share one machine" in one_machine_notice(3, [""] * 5)
+    assert one_machine_notice(1, [""]) == one_machine_notice(2, ["m1", "m2"]) == ""
+
+
+@pytest.mark.parametrize(("nodes", "ending"), [(3, "in 'b' and in 'c'"), (4, "in 'c'"), (5, "")])
+def test_join_names_the_zones_that_need_a_node_too(nodes: int, ending: str) -> None:
+    ring = arguments(nodes, partitions=16).charter("c").ring()
+    new = node_plans.new_member("new", "abc"[nodes % 3], machine="new")
+    notice = node_plans.zone_notice(node_plans.add_planner(new)(ring, {}))
+    assert notice.rpartition("add a node ")[2] == ending
+
+
+def test_plan_of_a_join_is_reused_only_while_it_applies() -> None:
+    charter, new = arguments(3, partitions=16).charter("c"), Member(bytes(8), "n4", "a", 1.0, "m4")
+    shown = node_plans.add_planner(new)(charter.ring(), {})
+    assert node_plans.add_planner(new)(placed(charter, View()).ring, {}) is shown
+    record = MemberRecord(bytes(16), 1, new.node, NODE_ROLE, "n4", "h", 1, "a", 1.0, "m4")
+    joined, drained = (
+        placed(charter, View().with_records([replace(record, weight=weight)])).ring
+        for weight in (1.0, 0.0)
+    )
+    assert node_plans.balance_planner(shown)(joined, {}).after is shown.after
+    assert not node_plans.balance_planner(shown)(drained, {}).moves
+
+
+def test_head_holds_data_only_if_the_workers_are_too_few() -> None:
+    nodes = [ray_node("head"), ray_node("a", "m1"), ray_node("b"), ray_node("c", host="b")]
+    assert [one.id for one in disks_to_name(nodes, 2)] == ["b", "c"]
+    assert [one.id for one in disks_to_name(nodes, 3)] == ["head", "b", "c"]
+
+
+def test_ray_nodes_on_one_disk_are_one_machine(tmp_path: Path) -> None:
+    nodes = [RayNode(one, {}, one, False, disk_names.inspect(tmp_path, True)) for one in "ab"]
+    [machine], problems = machines_on_disks(nodes)
+    assert machine.ray_nodes == ("a", "b") and not problems
+
+
+def test_cloned_disk_and_its_original_are_not_used(tmp_path: Path) -> None:
+    disk_names.inspect(tmp_path / "a", give_name=True)
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    nodes = [RayNode(x, {}, x, False, disk_names.inspect(tmp_path / x, True)) for x in "abc"]
+    [machine], [problem] = machines_on_disks(nodes)
+    assert machine.address == "c" and "the machines at a, b are not used" in problem
+
+
+def test_unusable_disk_is_reported(tmp_path: Path) -> None:
+    (tmp_path / disk_names.NAME_FILE).write_text("a,b)")
+    assert "holds no valid name" in disk_names.inspect(tmp_path, True).problem
+    assert "cannot be used" in disk_names.inspect(tmp_path / disk_names.NAME_FILE, True).problem
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: bool) -> None:
+    disk_names.inspect(tmp_path, is_named)
+    charter = arguments(3, partitions=16).charter("c")
+    info = fleet.ClusterInfo(charter, View(), [bytes(32)], spread_dir=str(tmp_path))
+    founding = info.founding() | {"first_start": False}
+    actor = NodeActor(founding, fleet.row_of(charter.members[0]), str(tmp_path / "n1"), "127.0.0.1")
+    try:
+        assert "on the disk named 'm1'" in actor.describe(30)["problem"]
+    finally:
+        actor.stop()
+    assert not (tmp_path / "n1").exists()
+
+
+def test_spread_is_fixed_at_creation(tmp_path: Path) -> None:
+    spread = replace(arguments(3), spread=True)
+    disk_names.inspect(tmp_path / "a", give_name=True)  # `start` may run on a storage machine
+    directory.create_or_read(tmp_path / "a", "c", spread)
+    assert directory.create_or_read(tmp_path / "a", "c", arguments(3)).spread
+    directory.create_or_read(tmp_path / "b", "c", arguments(0))
+    with pytest.raises(SettingsError, match="created on one machine"):
+        directory.check_start(tmp_path / "b", "c", spread)
+    with pytest.raises(SettingsError, match="--spread found 2"):
+        replace(arguments(2), spread=True).charter("c")
+
+
+def test_brief_status_has_only_what_is_new_in_the_view() -> None:
+    ids = [i.to_bytes(8) for i in range(256)]
+    records = [MemberRecord(one * 2, 1, one, NODE_ROLE, one.hex(), "h", 1) for one in ids]
+    known = View(slots={i: Slot(1, ids[i % 256]) for i in range(6144)}).with_records(records)
+    news = View({}, {7: Slot(2, ids[0])}, {9: TransferRequest(1, b"s", ids[1])}, {ids[2]: b""})
+    newer = fleet.merged(known, [{"view": news.to_rows()}])
+    status = {"state": "up", "heard": dict.fromkeys(ids), "view": newer.to_rows()}
+    actor = SimpleNamespace(describe=lambda: status)
+    assert briefing.brief(actor, briefing.digests(newer.to_rows())) == {"state": "up"}
+    answer = briefing.brief(actor, briefing.digests(known.to_rows()))
+    assert fleet.merged(known, [answer]) == newer != known
+    assert len(msgpack.packb(answer)) < len(msgpack.packb(status)) / 20
