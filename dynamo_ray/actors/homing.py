@@ -67,13 +67,14 @@ def needed(cluster: str, me: str) -> list[Repair]:
         up = fleet.answering(cluster, NODE, [one.name for one in nodes])
         back = {one.machine for one in nodes if one.name in up}
         for name, home in away.items():
-            if home in back and name != me:
+            if home in back:
                 repairs[name] = Repair(name, partial(pool.move, info, name, home))
-    if before:
-        return [one for one in repairs.values() if one.member in before]
+    if before:  # the first moves last, or two coordinators could stop each other
+        return list(repairs.values()) if [*repairs] == before else []
     if info.spread_dir:
         _share_addresses(info)
-        repairs |= {one.member: one for one in _stranded(info) if one.member != me}
+        repairs = {one.member: one for one in _stranded(info)} | repairs  # nodes first
+    repairs.pop(me, None)
     names = {*fleet.member_names(cluster, COORDINATOR)}
     if homes and not homes.keys() == names == {one.name for one in records}:
         repairs[""] = Repair("", partial(pool.reconcile, cluster))

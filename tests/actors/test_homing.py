@@ -67,7 +67,9 @@ def test_coordinator_is_moved_back_by_another_once_its_node_answers(fake: Fake) 
     fake.silent = {"n1", "n3"}
     assert fake.due() == []
     fake.silent = set()
-    assert fake.due() == [("c1", "c3"), ("c2", "c1")]
+    assert fake.due() == [("c1", "c3")]
+    fake.on["c3"] = "m3"
+    assert fake.due() == [("c2", "c1")]
     fake.is_upgrading = True
     assert fake.due() == []
     fake.is_upgrading = fake.is_automatic = False

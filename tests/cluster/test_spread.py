@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import shutil
 from collections.abc import Iterator
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -50,9 +51,9 @@ def expect(carts: Machines, hosts: dict[int, Host]) -> None:
         return seen[-1] == wanted
 
     try:
-        wait(is_reached, 180, str(wanted), each_s=4)
+        wait(is_reached, 300, str(wanted), each_s=4)
     finally:
-        print(seen[-1:])
+        print(*(one for one, _ in groupby(seen)), sep="\n")
 
 
 def first(carts: Machines) -> dict[int, Host]:
