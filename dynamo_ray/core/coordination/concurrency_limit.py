@@ -57,8 +57,8 @@ class ConcurrencyLimit:
         `weight` is the request's estimated work, and `kind` distinguishes reads from writes.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
-        if took_s <= 0:
-            return  # no node was involved, so there is no latency sample
+        if not 0 < took_s < math.inf:
+            return  # no node was involved, or the coordinator is closing: there is no sample
         self.on_latencies(kind, 1, took_s, took_s)
         quickest_s = self._min_rtt_s[kind]
         if in_progress < self.size / 2:
