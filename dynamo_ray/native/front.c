@@ -226,6 +226,8 @@ static PyMethodDef front_methods[] = {
      "Hand all requests over to the slow path."},
     {"hand_over_late", (PyCFunction)front_hand_over_late, METH_VARARGS,
      "Hand requests that need a retry or time-out before the next tick over to the slow path."},
+    {"hand_over_late_mints", (PyCFunction)front_hand_over_late_mints, METH_VARARGS,
+     "Hand puts whose mint will be overdue by the given time over to the slow path."},
     {"end", (PyCFunction)front_end, METH_NOARGS,
      "Send the buffered messages. Return (answers, requests for the slow path), or None."},
     {"mint_latencies", (PyCFunction)front_mint_latencies, METH_NOARGS,

@@ -290,6 +290,7 @@ void free_list(Front *front, List *list);
 /* Methods of the Python type. */
 PyObject *front_hand_over(Front *front, PyObject *unused);
 PyObject *front_hand_over_late(Front *front, PyObject *args);
+PyObject *front_hand_over_late_mints(Front *front, PyObject *args);
 
 /* ---- front_answers.c */
 

@@ -106,11 +106,21 @@ PyObject *front_hand_over_late(Front *front, PyObject *args) {
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
     for (Pending *req = front->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        bool is_late = req->deadline <= now + tick_s || is_mint_late(front, req, now + tick_s) ||
-                       is_disputed(req);
+        bool is_late = req->deadline <= now + tick_s || is_disputed(req);
         if (req->is_answered) is_late = req->answered_at + tick_s <= now;
         /* The slow path notes the stale copies of each group as soon as that is complete. */
         if (is_late || req->has_stale_copies) hand_over(front, req);
+    }
+    Py_RETURN_NONE;
+}
+
+/* hand_over_late_mints(until) */
+PyObject *front_hand_over_late_mints(Front *front, PyObject *args) {
+    double until;
+    if (!PyArg_ParseTuple(args, "d", &until)) return NULL;
+    for (Pending *req = front->open.first, *next; req != NULL; req = next) {
+        next = req->next;
+        if (is_mint_late(front, req, until)) hand_over(front, req);
     }
     Py_RETURN_NONE;
 }

@@ -7,7 +7,9 @@ over to the coordinator's state machine, which deals with slow and failed nodes.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import math
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from functools import partial
@@ -55,6 +57,11 @@ if TYPE_CHECKING:
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
+# If a mint can be overdue within less than a tick, mints are checked this often, for as long as the
+# fast path has sent one within MINT_IDLE_S.
+MINT_CHECK_S = 0.02
+MINT_IDLE_S = 10.0
+RECONFIGURE_S = 1.0
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
@@ -67,6 +74,8 @@ class CoordinatorFastPath:
         self._connections: list[Connection | None] = []
         self._has_routes = False
         self._is_draining = False
+        self._minted_at = self._configured_at = -math.inf
+        self._checking: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
         compiled.recent_ms = RECENT_MS
 
@@ -252,14 +261,34 @@ class CoordinatorFastPath:
         self._has_routes = False
 
     def on_tick(self, now: float) -> None:
+        tick_s = self._server.settings.times.tick_s
         if self._compiled.in_flight:
-            self._compiled.hand_over_late(now, self._server.settings.times.tick_s)
+            self._compiled.hand_over_late(now, tick_s)
+            if self._checking is None:
+                self._compiled.hand_over_late_mints(now + tick_s)
             self.end()
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
         speculation = self._server.coordinator.speculation
         for index, count, took_s in self._compiled.mint_latencies():
             speculation.on_latencies(self._nodes[index], count, took_s)
             self._connect(index)
+            self._minted_at = now
+        if speculation.is_quick and self._minted_at == now:
+            self._checking = self._checking or self._server.spawn(self._check_mints())
+            if now > self._configured_at + RECONFIGURE_S:  # nodes without samples follow their zone
+                self._configured_at = now
+                for index in range(len(self._nodes)):
+                    self._connect(index)
+
+    async def _check_mints(self) -> None:
+        try:
+            while (now := runtime.monotonic()) < self._minted_at + MINT_IDLE_S:
+                if self._compiled.in_flight:
+                    self._compiled.hand_over_late_mints(now + MINT_CHECK_S)
+                    self.end()
+                await asyncio.sleep(MINT_CHECK_S)
+        finally:
+            self._checking = None
 
     def interceptor_for(self, connection: Connection) -> ClientFrames:
         return ClientFrames(self, self._compiled, self._server, connection)

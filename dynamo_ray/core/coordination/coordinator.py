@@ -43,6 +43,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     Send,
 )
+from dynamo_ray.core.settings import Durability
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 # The sender of the gets that a coordinator makes for delayed read repairs. Nobody awaits them.
@@ -57,6 +58,11 @@ class Coordinator(BaseCoordinator[Operation]):
         self.speculation = Speculation()
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
+        self._set_places(routing.ring)
+
+    def _set_places(self, ring: Ring) -> None:
+        awaits_fsync = Durability[self.routing.settings.durability].answers_after == "fsync"
+        self.speculation.set_places(ring.places, awaits_fsync)
 
     def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
         """Return whether a request may take the fast path.
@@ -146,6 +152,7 @@ class Coordinator(BaseCoordinator[Operation]):
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
         self.speculation.forget_slow(self._removed)
+        self._set_places(ring)
         out = super().on_ring(ring, now, wall_ms)
         for operation in list(self._groups) if gone else ():
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))
@@ -177,6 +184,7 @@ class Coordinator(BaseCoordinator[Operation]):
 
     def on_tick(self, now: float, wall_ms: int) -> list[Out]:
         out = super().on_tick(now, wall_ms)
+        self.speculation.on_tick(now)
         for operation in list(self._groups):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:

@@ -8,15 +8,21 @@ only after that deadline. Times are in seconds of the coordinator's monotonic ti
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import Any
 
+from dynamo_ray.core.membership.spares import Place
 from dynamo_ray.core.messages.messages import Code, Merged, Minted, Refused
 
 QUANTILE = 0.99
 MIN_WAIT_S = 0.05  # shorter waits are normal jitter
 MIN_REPLY_S = 0.15  # the minimum time to wait for a reply before a second mint
+# The same two limits where a delay says more: the owners do not compete for one machine's cores,
+# and no fsync comes between a mint and its reply.
+QUICK_WAIT_S, QUICK_REPLY_S = 0.03, 0.02
+SLOW_S = 10.0  # how long a node counts as slow if it gets no write to acknowledge
 DEFAULT_P99_S = 0.1  # the assumed p99 of a node with too few samples
 FAULT_S = 1.0  # higher latencies are caused by faults, and are not sampled
 BUDGET_RATIO = 0.05  # the share of all mints that may be speculative
@@ -30,7 +36,11 @@ SilenceOf = Callable[[bytes], float]
 
 class Speculation:
     def __init__(self) -> None:
-        self._latencies: dict[bytes, Latencies] = {}
+        self.is_quick = False
+        self._places: Mapping[bytes, Place] = {}
+        self._latencies = defaultdict[bytes, Latencies](Latencies)
+        self._zone_latencies = defaultdict[str, Latencies](Latencies)
+        self._slow_at: dict[bytes, float] = {}
         self._open: dict[int, tuple[bytes, float]] = {}
         self._timers: list[tuple[float, int]] = []
         self.slow: frozenset[bytes] = frozenset()
@@ -42,9 +52,18 @@ class Speculation:
     def has_budget(self) -> bool:
         return self._tokens >= 1.0
 
+    def set_places(self, places: Mapping[bytes, Place], awaits_fsync: bool) -> None:
+        """Set where the nodes run, and whether their replies wait for an fsync."""
+        self.is_quick = len({machine for _, machine in places.values()}) > 1 and not awaits_fsync
+        self._places = places if self.is_quick else {}
+
     def p99_s(self, node: bytes) -> float:
-        latencies = self._latencies.get(node)
-        return (latencies.quantile(QUANTILE) if latencies else None) or DEFAULT_P99_S
+        # With routing by key, a coordinator rarely mints at most nodes, so their zone stands in.
+        of_zone = self._zone_latencies.get(self._places[node][0]) if node in self._places else None
+        for latencies in (self._latencies.get(node), of_zone):
+            if latencies is not None and (p99_s := latencies.quantile(QUANTILE)):
+                return p99_s
+        return DEFAULT_P99_S
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
         """Return two time-outs in seconds for a mint sent to `node`.
@@ -52,14 +71,21 @@ class Speculation:
         The node must start the mint within the first. After the second, another node is tried.
         """
         usual_s = self.p99_s(node)
-        begin_s = max(MIN_WAIT_S, 2 * usual_s)
-        return begin_s, begin_s + max(MIN_REPLY_S, usual_s)
+        begin_s = max(QUICK_WAIT_S if self.is_quick else MIN_WAIT_S, 2 * usual_s)
+        return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
     def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
         """Record that the fast path sent `mints` mints to `node`, with the latencies `took_s`."""
         self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
-        for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
-            self._latencies.setdefault(node, Latencies()).add(one_s)
+        self._sample(node, took_s)
+
+    def _sample(self, node: bytes, took_s: Sequence[float]) -> None:
+        histograms = [self._latencies[node]]
+        if node in self._places:
+            histograms.append(self._zone_latencies[self._places[node][0]])
+        for one_s in took_s:
+            for latencies in histograms if one_s <= FAULT_S else ():
+                latencies.add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
         """Record a mint sent to `node`. Return the seconds within which the node must start it."""
@@ -82,11 +108,8 @@ class Speculation:
 
     def on_answer(self, call: int, now: float) -> None:
         node, sent_at = self._open.pop(call, (b"", 0.0))
-        if node and now - sent_at <= FAULT_S:
-            latencies = self._latencies.get(node)
-            if latencies is None:
-                latencies = self._latencies[node] = Latencies()
-            latencies.add(now - sent_at)
+        if node:
+            self._sample(node, (now - sent_at,))
 
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
@@ -98,6 +121,11 @@ class Speculation:
     def forget_slow(self, nodes: frozenset[bytes]) -> None:
         """Stop treating suspected or removed nodes as slow. They get no write to acknowledge."""
         self.slow -= nodes
+
+    def on_tick(self, now: float) -> None:
+        for node in [node for node, at in self._slow_at.items() if at + SLOW_S < now]:
+            del self._slow_at[node]
+            self.slow -= {node}
 
     def on_speculated(self) -> None:
         self.speculated += 1
@@ -114,11 +142,13 @@ class Speculation:
             if call not in self._open:
                 continue
             node, sent_at = self._open[call]
-            if now - due > LATE_WAKE_S or now - silence_s(node) > sent_at + MIN_WAIT_S:
+            active_at = sent_at + (QUICK_WAIT_S if self.is_quick else MIN_WAIT_S)
+            if now - due > LATE_WAKE_S or now - silence_s(node) > active_at:
                 # This timer fired late or the node is active, so the reply may be waiting unread.
                 self.postpone(call, now)
             else:
                 found.append(call)
+                self._slow_at[node] = now
         self.slow = self.slow.union(self._open[call][0] for call in found)
         return found
 
