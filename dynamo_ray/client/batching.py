@@ -50,7 +50,7 @@ class BatchOptions(NamedTuple):
 class BatchSender(Protocol):
     @property
     def is_used(self) -> bool:
-        """True while the fast path (single_requests.py) has an operation in flight."""
+        """True if operations outside this queue are in flight, so that more may follow soon."""
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
         """Return (count, estimated bytes) of the queued operations that can be sent now.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.crdt.guard import OpenedKeys
 from dynamo_ray.client.exact_operations import found_of
+from dynamo_ray.client.keyed_senders import KeyedSenders
 from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.rows import Key, Row, key_bytes, put_row, value_bytes
 from dynamo_ray.client.single_requests import SingleRequests
@@ -113,6 +114,8 @@ class DirectCalls:
         self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None
     ) -> Any:
         sender = self.requests.sender
+        if type(sender) is KeyedSenders:
+            sender = sender.lent_for(row[0])
         if sender is None:
             self.requests.wants_loan = True
             return None

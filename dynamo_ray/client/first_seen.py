@@ -239,7 +239,7 @@ class SeenSet:
         ends_at = runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
         problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
-            channel = self._coordinator(request.log, too_old)
+            channel = await self._coordinator(request.log, too_old)
             reply = channel and await ask_channel(
                 self._session, channel, request, time_s if left_s else min(time_s, usual_s)
             )
@@ -261,7 +261,7 @@ class SeenSet:
     def _on_refused(self, channel: Channel, refusal: Refused, too_old: list[Channel]) -> None:
         if refusal.text == unknown_kind(ClientClaim.KIND):
             too_old.append(channel)
-            if len(too_old) >= len(self._session.channels):
+            if len(too_old) >= len(self._session.channels.all_names()):
                 raise BadRequestError(TOO_OLD)
         elif refusal.code in ALWAYS_REFUSED or refusal.code == Code.NO_MEMORY:
             failure = Failure(0, refusal.code, 0, 0, refusal.text)
@@ -269,18 +269,16 @@ class SeenSet:
         elif refusal.code in (Code.NOT_READY, Code.UNAVAILABLE):  # leaving, or cut off from nodes
             self._session.mark_failed(channel)
 
-    def _coordinator(self, log: bytes, excluded: list[Channel]) -> Channel | None:
+    async def _coordinator(self, log: bytes, excluded: list[Channel]) -> Channel | None:
         """Return the coordinator that clients prefer for this log, so that only one caches it."""
         channels = self._session.channels
         self._session.ordered()  # lets coordinators that have recovered count as healthy again
 
-        def rank(named: tuple[str, Channel]) -> tuple[bool, bool, bytes]:
-            name, channel = named
-            order = blake2b(log + name.encode(), digest_size=8).digest()
-            return not channel.connected, channels.is_unhealthy(channel), order
+        def rank(name: str) -> tuple[bool, bool, bytes]:
+            return *channels.faults_of(name), blake2b(log + name.encode(), digest_size=8).digest()
 
-        candidates = [named for named in channels.named().items() if named[1] not in excluded]
-        return min(candidates, key=rank)[1] if candidates else None
+        names = [one for one in channels.all_names() if channels.named().get(one) not in excluded]
+        return await channels.reach(min(names, key=rank)) if names else None
 
 
 def _is_damage(error: Exception) -> bool:

@@ -60,7 +60,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.resolvers import Resolver
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
-MAX_BATCHES = 1000  # maximum number of queues; there is one per client and set of options
+MAX_BATCHES = 1000  # maximum number of queues: one per client, set of options and coordinator
 # Maximum requests in flight per multi-key call. Together they stay well below a connection's
 # send-buffer limit.
 PARTS_IN_FLIGHT = 6
@@ -105,6 +105,10 @@ class OperationKind(ABC):
         self.check(row)
         if self._traffic.is_full:
             raise self._traffic.full()
+        channels = self._traffic.channels
+        if channels is not None and channels.is_spread:
+            channels.on_operations(1)
+            return self._batch(options, (client, channels.for_key(row[0]))).add(row)
         last = self._last
         if last is None or last[0] is not client or last[1] is not options:
             last = self._last = client, options, self._batch(options, client)
@@ -146,8 +150,11 @@ class OperationKind(ABC):
 
     @property
     def is_used(self) -> bool:
-        sender = self._traffic.single_sender
-        return sender is not None and sender.is_waiting
+        traffic = self._traffic
+        if traffic.channels is not None and traffic.channels.routes_by_key and traffic.is_busy:
+            return True
+        sender = traffic.single_sender
+        return sender is not None and sender.waiting > 0
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
         count = self._fit_count(columns, 0, KEYS_PER_BATCH) if len(columns[0]) > 1 else 1

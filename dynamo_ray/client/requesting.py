@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any, Protocol
@@ -12,12 +12,15 @@ from dynamo_ray.client.channels import Channel, Channels, LocalCoordinator
 from dynamo_ray.client.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.wire.errors import Failure
 
 GRACE_S = 0.25
 HEDGE_S = 0.2
 MIN_HEDGE_S = 0.05
+# On several machines, a small get or put follows the round trips of pings instead, down to this.
+QUICK_HEDGE_S = 0.015
+QUICK_HEDGE_KEYS = 64
 SILENCE_S = 0.5
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
 LATE_REPLY_S = 10.0
@@ -28,7 +31,9 @@ class Pool(Protocol):
     @property
     def channels(self) -> Channels: ...
 
-    def ordered(self) -> list[Channel]: ...
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]: ...
+
+    def slowest_round_trip_s(self, channel: Channel) -> float: ...
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None: ...
 
@@ -37,6 +42,11 @@ class Pool(Protocol):
     def begun(self) -> None: ...
 
     def ended(self) -> None: ...
+
+
+def hedge_s(pool: Pool, channel: Channel) -> float:
+    """Return how long a small request waits before it pings its coordinator, and after that."""
+    return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
 
 
 def ask_local(
@@ -79,12 +89,16 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
     fields = (channel.remote_expiry(int(left_s * 1000)), *to_fields(request))
     channel.call(request.KIND, fields, on_reply, on_failure, left_s)
     until = loop.time() + left_s
-    while not ended.done():
-        is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
-        await asyncio.wait({ended}, timeout=max(0.0, wait_s))
-        if not ended.done() and (loop.time() >= until or not is_alive()):
-            pool.mark_silent(channel, is_alive)
-            return None
+    pool.channels.begun(channel, 1)  # keeps it open
+    try:
+        while not ended.done():
+            is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
+            await asyncio.wait({ended}, timeout=max(0.0, wait_s))
+            if not ended.done() and (loop.time() >= until or not is_alive()):
+                pool.mark_silent(channel, is_alive)
+                return None
+    finally:
+        pool.channels.ended(channel, 1)
     return ended.result()
 
 
@@ -98,6 +112,7 @@ class Request:
         "_attempts",
         "_current",
         "_ends_at",
+        "_max_patience_s",
         "_on_answer",
         "_original",
         "_patience_s",
@@ -126,13 +141,16 @@ class Request:
         self._pool = pool
         self._on_answer = on_answer
         self._original = message
-        others = [one for one in pool.ordered() if one is not sent_to]
-        self._attempts = Attempts(message, others if sent_to is None else [sent_to, *others])
+        ordered = pool.ordered(message.keys)
+        if sent_to is not None:
+            ordered = [sent_to, *[one for one in ordered if one is not sent_to]]
+        self._attempts = Attempts(message, ordered)
         self._work = len(message.keys)
         self._current: Channel | None = None
         loop = asyncio.get_running_loop()
         self._ends_at = loop.time() + timeout_s + GRACE_S
-        self._patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
+        self._max_patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
+        self._patience_s = self._patience_for(ordered[0]) if ordered else self._max_patience_s
         waits_s = self._patience_s if sent_to is None else 0.0  # the caller has waited already
         self._timer = loop.call_later(waits_s, self._check_alive, context=Context())
         pool.begun()
@@ -157,16 +175,23 @@ class Request:
             else:
                 self._send(effect)
 
+    def _patience_for(self, channel: Channel) -> float:
+        if self._work > QUICK_HEDGE_KEYS or type(self._original) not in (ClientGet, ClientPut):
+            return self._max_patience_s
+        return min(self._max_patience_s, hedge_s(self._pool, channel))
+
     def _check_alive(self) -> None:
         if self._current is None:
             self._set_timer(self._check_alive)
         else:
+            self._patience_s = max(self._patience_s, self._patience_for(self._current))
             due = asyncio.get_running_loop().time() + self._patience_s
             self._set_timer(self._on_silence, self._current, self._current.listen(), due)
 
     def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
-        self._set_timer(self._check_alive)
         was_blocked = asyncio.get_running_loop().time() > due + self._patience_s
+        self._patience_s = min(self._max_patience_s, 2 * self._patience_s)
+        self._set_timer(self._check_alive)
         # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
         if not was_blocked and not is_alive():
             self._pool.mark_silent(channel, is_alive)

@@ -8,18 +8,21 @@ import json
 import logging
 import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from functools import partial
 from typing import Any
 
 from dynamo_ray import forks, runtime
 from dynamo_ray.client.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.requesting import Request, ask_local
+from dynamo_ray.client.seeds import Seeds
 from dynamo_ray.core.membership.charter import Charter, CharterError, charter_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.core.settings import Limits, Settings
-from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
-from dynamo_ray.wire.errors import RefusalCode, RefusedError
+from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.wire.connections import CLOSED_HERE, Connection
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
@@ -30,6 +33,8 @@ LOST_S = 0.05
 FIND_S = 3.0
 VIEW_TIMEOUT_S = 0.5
 AVOID_S = 0.2
+CONNECT_WAIT_S = 0.05
+SHOWN_ADDRESSES = 8
 # The most permissive limits, used until the charter is known. The cluster still checks sizes.
 LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
@@ -65,6 +70,7 @@ class Session:
             LOOSE_SETTINGS  # replaced by the cluster's settings once the charter is known
         )
         self._charter_json = ""  # as it was received
+        self._digest = b""  # of the last view that a member sent
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
         self._seeds = list(seeds)
@@ -73,12 +79,14 @@ class Session:
         self._is_remote = not channels
         self._follows = self._is_remote or opens is not None
         opens = self._peer_of if self._is_remote else opens
-        self._channels = Channels(channels or {}, opens, runtime.rng().randrange(1 << 16))
-        self._seed_peers: list[Peer] = []
+        turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
+        self._channels = Channels(channels or {}, opens, turn, ring)
+        self._seed_peers = Seeds(self._peer)
         self._second_peer: Peer | None = None
         self._pending = 0
         self._idle = asyncio.Event()
         self._lost = asyncio.Event()
+        self._connected = asyncio.Event()
         self._refreshing: asyncio.Task[None] | None = None
         self._find = find
         self._finding: asyncio.Task[None] | None = None
@@ -127,35 +135,29 @@ class Session:
 
     async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
-        self._seed_peers = [self._peer(address) for address in self._seeds]
-        for peer in self._seed_peers:
-            peer.start()
+        seeds = self._seed_peers
+        seeds.add(self._seeds)
+        seeds.try_more()
         deadline = asyncio.get_running_loop().time() + timeout_s
         while not await self._refresh():
             is_late = asyncio.get_running_loop().time() > deadline
-            if is_late or all(peer.problem for peer in self._seed_peers):
-                self._raise_if_refused()
+            if is_late or seeds.have_all_failed:
+                seeds.raise_if_refused()
             if is_late:
-                problems = "; ".join(str(p.problem) for p in self._seed_peers if p.problem)
+                problems = [str(peer.problem) for peer in seeds.peers if peer.problem]
+                why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
                 raise ClusterNotFoundError(
-                    f"no cluster answers at {self._seed_addresses()} ({problems or 'no answer'}); "
+                    f"no cluster answers at {self._seed_addresses()} ({why}); "
                     "check the address, and that the cluster is running"
                 )
-            await asyncio.sleep(0.02)
+            seeds.try_more()
         if not members_only:
             await self._first_coordinator(deadline)
 
     def _seed_addresses(self) -> str:
-        return ", ".join(f"{host}:{port}" for host, port in self._seeds)
-
-    def _raise_if_refused(self) -> None:
-        """Raise AuthenticationError if any seed address rejected this client's credentials."""
-        # Call this only after all seeds have failed. One rejection alone proves nothing, because an
-        # outdated seed address may now belong to another cluster.
-        for peer in self._seed_peers:
-            problem = peer.problem
-            if isinstance(problem, RefusedError) and problem.code is not RefusalCode.BUSY:
-                raise AuthenticationError(_refusal(problem, peer.address)) from problem
+        shown = ", ".join(f"{host}:{port}" for host, port in self._seeds[:SHOWN_ADDRESSES])
+        more = len(self._seeds) - SHOWN_ADDRESSES
+        return f"{shown} and {more} more" if more > 0 else shown
 
     def close(self) -> None:
         """Close all connections. Requests in flight end with an unknown outcome."""
@@ -163,8 +165,7 @@ class Session:
             self._refreshing.cancel()
         if self._finding is not None:
             self._finding.cancel()
-        for peer in self._seed_peers:
-            peer.close()
+        self._seed_peers.close()
         if self._second_peer is not None:
             self._second_peer.close()
         self._channels.close()
@@ -202,11 +203,14 @@ class Session:
             "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
         )
 
-    def ordered(self) -> list[Channel]:
-        ordered = self._channels.ordered()
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
+        ordered = self._channels.ordered(keys)
         if not ordered or not ordered[0].connected:
             self._lost.set()
         return ordered
+
+    def slowest_round_trip_s(self, channel: Channel) -> float:
+        return self._channels.slowest_round_trip_s(channel)
 
     async def _first_coordinator(self, deadline: float) -> None:
         loop = asyncio.get_running_loop()
@@ -219,6 +223,7 @@ class Session:
             await asyncio.sleep(0.005)
             if not len(self._channels):
                 await self._refresh()
+            self._channels.update()
 
     async def _fetch_charter(self, timeout_s: float) -> None:
         for channel in self._channels.values():
@@ -244,10 +249,10 @@ class Session:
             pause_s = min(REFRESH_S, 2 * pause_s)
             await asyncio.sleep(LOST_S)
             self._lost.clear()
-            if await self._refresh():
-                self._forget_seeds()
-            elif self._is_remote:
+            if not await self._refresh() and self._is_remote:
                 self._try_nodes()
+                await self._ask_for_view(self._seed_peers.peers)
+            self._channels.update()
 
     def _try_nodes(self) -> None:
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
@@ -265,12 +270,8 @@ class Session:
         self._find_at = asyncio.get_running_loop().time() + FIND_S
 
     def _try(self, addresses: Sequence[Address]) -> None:
-        known = {peer.address for peer in self._seed_peers}
-        for address in dict.fromkeys(addresses):
-            if address not in known:
-                peer = self._peer(address)
-                self._seed_peers.append(peer)
-                peer.start()
+        self._seed_peers.add(addresses)
+        self._seed_peers.try_more()
 
     @property
     def charter(self) -> Charter:
@@ -287,23 +288,38 @@ class Session:
         """Return the owners of all slots according to this session's view of the cluster."""
         return placed(self.charter, self.view)
 
-    def _forget_seeds(self) -> None:
-        """Close the connections to unreachable seed addresses, whose members may have left."""
-        for peer in self._seed_peers:
-            if peer.problem is not None and not peer.connected:
-                peer.close()
-        self._seed_peers = [peer for peer in self._seed_peers if not peer.closed]
+    def _ring(self) -> Ring | None:
+        return None if isinstance(self._charter, ValueError) else self.placement().ring
 
     async def _refresh(self) -> bool:
-        channels = self._channels
-        for one in sorted([*channels.values(), *self._seed_peers], key=channels.is_unhealthy):
-            if not one.connected and not (isinstance(one, Peer) and await one.wait_connected(0.02)):
-                continue
-            answer = await call_channel(one, VIEW, (), VIEW_TIMEOUT_S)
-            if answer is not None:
-                self.learn(answer)
-                return True
-        return False
+        """Fetch the view from a coordinator, or else from a seed. Return whether one answered."""
+        channels, seeds = self._channels.ordered(), self._seed_peers
+        ordered = sorted([*channels, *seeds.peers], key=self._channels.is_unhealthy)
+        source = await self._ask_for_view(ordered)
+        if source in channels:
+            seeds.close()
+        return source is not None
+
+    async def _ask_for_view(self, channels: Sequence[Channel]) -> Channel | None:
+        """Return the first of `channels` that answers, after a short wait for a connection."""
+        self._connected.clear()
+        if source := await self._ask_connected(channels):
+            return source
+        unconnected = [one for one in channels if not one.connected]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_WAIT_S):
+                await self._connected.wait()
+        return await self._ask_connected(unconnected)
+
+    async def _ask_connected(self, channels: Sequence[Channel]) -> Channel | None:
+        for one in channels:
+            if one.connected:
+                answer = await call_channel(one, VIEW, (self._digest,), VIEW_TIMEOUT_S)
+                if answer:  # it is empty if the view is unchanged
+                    self.learn(answer)
+                if answer is not None:
+                    return one
+        return None
 
     def learn(self, fields: list[Any]) -> None:
         try:
@@ -312,6 +328,7 @@ class Session:
                 self._learn_charter(fields[1])
         except (ValueError, TypeError, IndexError):
             return
+        self._digest = fields[2] if len(fields) > 2 else self._digest
         self._channels.follow(self.view)
 
     def _learn_charter(self, text: str) -> None:
@@ -324,19 +341,25 @@ class Session:
             self._charter = error
 
     def _peer_of(self, record: MemberRecord) -> Peer:
-        peer = self._peer((record.host, record.port))
+        peer = self._peer((record.host, record.port), record.name)
         peer.start()
         return peer
 
-    def _peer(self, address: tuple[str, int]) -> Peer:
+    def _peer(self, address: Address, name: str = "") -> Peer:
         assert self._credentials is not None
-        hooks = Hooks(on_down=self._on_down)
+        on_heard = partial(self._channels.on_heard, name)
+        hooks = Hooks(partial(self._on_up, name), self._on_down, on_heard)
         return Peer(
             address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self._options
         )
 
+    def _on_up(self, name: str, connection: Connection) -> None:
+        self._connected.set()
+        self._channels.on_connected(name, connection.own_host)
+
     def _on_down(self, reason: str) -> None:
-        self._lost.set()
+        if reason != CLOSED_HERE:
+            self._lost.set()
         self.on_lost()
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
@@ -357,9 +380,3 @@ class Session:
         self._pending -= 1
         if not self._pending:
             self._idle.set()
-
-
-def _refusal(problem: RefusedError, address: tuple[str, int]) -> str:
-    if problem.code is RefusalCode.CERTIFICATE:  # the client rejected the member's certificate
-        return problem.sentence
-    return f"{address[0]}:{address[1]} refused the connection: {problem}"

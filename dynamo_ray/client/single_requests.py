@@ -1,7 +1,8 @@
 """The client's fast path: send a single operation from C when nothing else is in flight.
 
 Callers in the event loop get a future. Blocking callers (direct.py) send and receive in their own
-threads, on a connection that the event loop lends them until it needs the connection again.
+threads, on a connection that the event loop lends them until it needs the connection again. A
+client that routes by key also sends concurrent operations this way (keyed_senders.py).
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from typing import Any
 
 from dynamo_ray import runtime
 from dynamo_ray.client.channels import Channel
+from dynamo_ray.client.keyed_senders import KeyedSenders
 from dynamo_ray.client.operations import OperationKind
-from dynamo_ray.client.requesting import HEDGE_S, LATE_REPLY_S
+from dynamo_ray.client.requesting import HEDGE_S, LATE_REPLY_S, hedge_s
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.core.messages.exact import ClientExact
@@ -26,6 +28,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import LeasingLoop
 
 POLL_S = HEDGE_S / 4
+MIN_POLL_S = 0.01
 MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
 # Concurrent operations are more efficient in batches. So if two threads wanted the connection at
 # the same time, it is not lent again for this long.
@@ -49,6 +52,9 @@ class SingleRequests:
         self._traffic = traffic
         self._kinds = {ClientGet.KIND: gets, ClientPut.KIND: puts, ClientExact.KIND: exact_gets}
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
+        self._keyed = KeyedSenders(traffic, self._open_sender)
+        self._polled: dict[Connection, Channel] = {}  # those whose sender is in use
+        self._is_polling = False
         self._compiled: Any = getattr(module(), "Sender", None)
         session = traffic.session
         if self._compiled is not None and isinstance(session, Session):
@@ -58,6 +64,8 @@ class SingleRequests:
     def lend(self) -> None:
         """Lend the current connection to blocking callers, if they want it and it is idle."""
         sender, loop = self.sender, self._traffic.loop
+        if sender is self._keyed:
+            sender = sender.to_lend()
         if sender is None or not self.wants_loan:
             return
         connection = sender.connection
@@ -110,23 +118,29 @@ class SingleRequests:
         return unread, is_closed
 
     def _on_busy(self, is_busy: bool) -> None:
-        if self.sender is not None:
+        channels = self._traffic.session.channels
+        if self.sender is not None and self.sender is not self._keyed:
             self.sender.is_open = False
-        self.sender = None if is_busy else self._choose_sender()
+        if channels.routes_by_key:
+            self.sender = self._keyed
+            return
+        self.sender = None if is_busy else self._open_sender(channels.first())
+        if self.sender is not None:
+            self._traffic.single_sender = self.sender
 
-    def _choose_sender(self) -> Any:
-        channel = self._traffic.session.channels.first()
+    def _open_sender(self, channel: Channel | None) -> Any:
+        """Return the channel's sender with the current time-outs, or None if it can have none."""
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None
         sender: Any = connection.interceptor or self._create_sender(connection, channel)
-        usual_s = self._traffic.usual_s
-        sender.default_s = usual_s
-        sender.extended_s = self._traffic.left_s(0.0, usual_s)
-        sender.min_timeout_s = MIN_TIMEOUT_S
-        sender.is_open = True
-        self._traffic.single_sender = sender
+        self._set_timeouts(sender)
+        sender.is_open, sender.is_pipelined = True, self._traffic.session.channels.routes_by_key
         return sender
+
+    def _set_timeouts(self, sender: Any) -> None:
+        sender.default_s = usual_s = self._traffic.usual_s
+        sender.extended_s = self._traffic.left_s(0.0, usual_s)
 
     def _create_sender(self, connection: Connection, channel: Any) -> Any:
         loop = self._traffic.loop
@@ -138,34 +152,49 @@ class SingleRequests:
             partial(self._begin, connection, channel),
             partial(self._hand_over, connection),
         )
+        sender.min_timeout_s = MIN_TIMEOUT_S
         connection.interceptor = sender
         return sender
 
     def _begin(self, connection: Connection, channel: Channel) -> None:
         # Mark the channel as busy, so that it stays open even if its coordinator leaves.
         self._traffic.session.channels.begun(channel, 1)
-        self._schedule_poll(connection, channel)
+        self._polled[connection] = channel
+        self._schedule_poll()
 
-    def _schedule_poll(self, connection: Connection, channel: Channel) -> None:
-        self._traffic.loop.call_later(POLL_S, self._poll, connection, channel, context=Context())
+    def _schedule_poll(self) -> None:
+        if self._polled and not self._is_polling:
+            self._is_polling = True
+            patience_s = hedge_s(self._traffic.session, next(iter(self._polled.values())))
+            poll_s = max(MIN_POLL_S, POLL_S * patience_s / HEDGE_S)
+            self._traffic.loop.call_later(poll_s, self._poll, context=Context())
 
-    def _poll(self, connection: Connection, channel: Channel) -> None:
+    def _poll(self) -> None:
+        self._is_polling = False
+        for connection, channel in tuple(self._polled.items()):
+            self._poll_sender(connection, channel)
+        self._schedule_poll()
+        sender = self.sender
+        if sender is not None and sender is not self._keyed and not sender.waiting:
+            self._traffic.session.channels.rotate()
+            # Choose again, to rotate among coordinators. If all senders are idle and the time-out
+            # was extended, that time-out will be stale by the next operation: use the slow path.
+            self._on_busy(not self._polled and sender.extended_s > sender.default_s)
+
+    def _poll_sender(self, connection: Connection, channel: Channel) -> None:
+        session = self._traffic.session
         sender: Any = connection.interceptor
         count, *latencies = sender.latencies()
         if count:
             self._traffic.on_latencies(*latencies)
-        if sender.is_waiting and sender.sent_at + HEDGE_S <= runtime.monotonic():
+            self._set_timeouts(sender)
+            session.channels.on_operations(count)
+        if sender.waiting and sender.sent_at + hedge_s(session, channel) <= runtime.monotonic():
             self._hand_over(connection)
-        sender.is_used = bool(count or sender.is_waiting or sender.has_loan)
-        if sender.is_used:
-            self._schedule_poll(connection, channel)
-        else:
-            self._traffic.session.channels.ended(channel, 1)
-        if sender is self.sender and not sender.is_waiting:
-            self._traffic.session.channels.rotate()
-            # Choose again, to rotate among coordinators. If this sender is idle and its time-out
-            # was extended, that time-out will be stale by the next operation: use the slow path.
-            self._on_busy(not sender.is_used and sender.extended_s > sender.default_s)
+        sender.is_used = bool(count or sender.waiting or sender.has_loan)
+        if not sender.is_used:
+            del self._polled[connection]
+            session.channels.ended(channel, 1)
 
     def _on_lost(self) -> None:
         for connection in [one for one in self._channels if not one.connected]:
@@ -181,10 +210,12 @@ class SingleRequests:
 
     def _resume(self, connection: Connection) -> None:
         sender: Any = connection.interceptor
-        pending = sender.detach()
-        if pending is None:
-            return
-        channel = self._channels[connection]
+        # A retry may close connections, which calls this method again.
+        detached = [(self._channels[connection], one) for one in iter(sender.detach, None)]
+        for channel, pending in detached:
+            self._resume_one(connection, channel, pending)
+
+    def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
         kind, row, options, waiter, call, sent_at = pending
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
         request = self._kinds[kind].resume(channel, row, options, future, sent_at)
@@ -198,5 +229,5 @@ class SingleRequests:
 
 
 def _is_free(sender: Any) -> bool:
-    is_in_use = sender.has_loan or sender.is_waiting or sender.has_caller
+    is_in_use = sender.has_loan or sender.waiting or sender.has_caller
     return not is_in_use and runtime.monotonic() >= sender.contended_at + CONTENDED_S

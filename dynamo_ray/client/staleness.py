@@ -22,7 +22,7 @@ from dynamo_ray.core.coordination.staleness import (
     share_above,
     stale_reads,
 )
-from dynamo_ray.core.messages.kinds import STATUS
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
 
@@ -262,8 +262,9 @@ async def _sleep_until(deadline: float) -> None:
 async def _read_counters(client: AsyncClient) -> tuple[int | None, Counter[str]]:
     reads: int | None = None
     missed: Counter[str] = Counter()
-    for channel in client.session.channels.values():
-        answer = await call_channel(channel, STATUS, (), TIMEOUT_S)
+    channels = client.session.channels
+    for channel in filter(None, await asyncio.gather(*map(channels.reach, channels.all_names()))):
+        answer = await call_channel(channel, STATUS, (STATUS_SUMMARY,), TIMEOUT_S)
         counts = json.loads(answer[0]).get("missed") if answer else None  # older releases lack it
         if counts is not None:
             reads = (reads or 0) + counts["reads"]

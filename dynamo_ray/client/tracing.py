@@ -147,8 +147,11 @@ class _Recorder:
         # This class also implements the `begun` and `ended` methods of Channels.
         return self
 
-    def ordered(self) -> list[Channel]:
-        return [self._traced_channel(channel) for channel in self._session.ordered()]
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
+        return [self._traced_channel(channel) for channel in self._session.ordered(keys)]
+
+    def slowest_round_trip_s(self, traced: _TracedChannel) -> float:
+        return self._session.slowest_round_trip_s(traced.channel)
 
     def _traced_channel(self, channel: Channel) -> Channel:
         traced = self._traced.get(channel)

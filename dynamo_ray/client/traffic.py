@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dynamo_ray.client.batching import IsAwaited, OnAnswer
-from dynamo_ray.client.channels import Channel
+from dynamo_ray.client.channels import Channel, Channels
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.client.attempts import (
@@ -49,6 +49,7 @@ class FlowControl:
     # wait in the queue for up to MAX_WAIT_S, as long as the cluster answers other requests.
     def __init__(self, session: Session, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.session = session
+        self.channels: Channels | None = session.channels if isinstance(session, Session) else None
         self.loop = loop or asyncio.get_running_loop()
         self._window = CongestionWindow(self.usual_s / 4)
         self._held: deque[tuple[int, Callable[[], None]]] = deque()
@@ -213,8 +214,17 @@ class FlowControl:
         self._bursts -= 1
         self._check_idle()
 
+    @property
+    def is_congested(self) -> bool:
+        """True if requests wait for room in the window."""
+        return bool(self._held)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._held or self._window.in_flight or self._bursts)
+
     def _check_idle(self) -> None:
-        if not (self._held or self._window.in_flight or self._bursts):
+        if not self.is_busy:
             self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:

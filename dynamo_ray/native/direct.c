@@ -75,7 +75,7 @@ static bool is_socket_closed(Sender *sender) {
 PyObject *sender_borrow(Sender *sender, PyObject *args) {
     PyObject *loan, *local = NULL;
     if (!PyArg_ParseTuple(args, "O|O!", &loan, &LinkType, &local)) return NULL;
-    if (sender->is_waiting || sender->has_caller || sender->loan.is_active) {
+    if (sender->waiting || sender->has_caller || sender->loan.is_active) {
         PyErr_SetString(PyExc_RuntimeError, "borrow() needs a sender that is not in use");
         return NULL;
     }
@@ -154,11 +154,12 @@ static PyObject *await_reply(Sender *sender) {
     } while (missing_bytes(&sender->in) > 0);
     Slice payload = frame_payload(sender->in.ptr, sender->in.size);
     if (payload.ptr == NULL || FRAME_HEAD + payload.size != sender->in.size) return NULL;
-    PyObject *result = decode_reply(sender, payload);
+    size_t at;
+    PyObject *result = decode_reply(sender, payload, &at);
     /* Creating the result can run the garbage collector, and so let the event loop run. */
     if (!sender->loan.is_active) Py_CLEAR(result);
     if (result == NULL) return NULL;
-    record_latency(sender, now);
+    record_latency(sender, at, now);
     clear_buffer(&sender->in);
     return result;
 }
@@ -166,7 +167,7 @@ static PyObject *await_reply(Sender *sender) {
 static bool can_send(Sender *sender, double now) {
     const Loan *loan = &sender->loan;
     if (sender->has_caller) sender->contended_at = now;
-    if (!loan->is_active || !sender->is_open || sender->is_waiting || sender->has_caller)
+    if (!loan->is_active || !sender->is_open || sender->waiting || sender->has_caller)
         return false;
     if (sender->in.size || loan->unsent.size || loan->remote_ms < 0) return false;
     if (PyThread_get_thread_ident() == sender->loop_thread) return false;
@@ -203,6 +204,6 @@ PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     sender->has_caller = false;
     if (result == NULL && !PyErr_Occurred()) return Py_NewRef(args[2]);
     /* After an exception, the event loop discards the reply as a late one. */
-    if (loan->is_active) clear_request(sender);
+    if (loan->is_active) clear_request(sender, 0);
     return result;
 }

@@ -3,7 +3,8 @@
  * A program that awaits each operation has only one in flight, so it needs no queue or accounting.
  * `submit` sends the request and returns a future, which `take` resolves when the reply arrives. If
  * anything unusual happens, client/single_requests.py calls `detach` to move the operation to the
- * slow path. Operations also take the slow path while others are in flight. */
+ * slow path. Operations also take the slow path while others are in flight, unless the sender is
+ * pipelined: routing by key leaves too few operations for each coordinator to form batches. */
 #include "sender.h"
 
 #include <structmember.h>
@@ -15,28 +16,40 @@
 
 enum { BASIC_OPTIONS = 2 }; /* the fast path supports only the first two RequestOptions */
 
-static PyObject *open_now, *send_now, *create_future, *set_result, *done; /* method names */
+/* method names */
+static PyObject *open_now, *open_calls, *send_now, *send_soon, *create_future, *set_result, *done;
 
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
-    sender->waiter = Py_NewRef(waiter);
-    sender->row = Py_NewRef(operation->row);
-    sender->options = Py_NewRef(operation->options);
-    sender->sent_at = now;
-    sender->is_waiting = true;
+    assert(sender->waiting < MAX_PIPELINED);
+    sender->requests[sender->waiting++] =
+        (SentRequest){operation->kind,           operation->call,               Py_NewRef(waiter),
+                      Py_NewRef(operation->row), Py_NewRef(operation->options), now};
 }
 
-void clear_request(Sender *sender) {
-    sender->is_waiting = sender->needs_fallback = false;
-    Py_CLEAR(sender->waiter);
-    Py_CLEAR(sender->row);
-    Py_CLEAR(sender->options);
+void clear_request(Sender *sender, size_t at) {
+    if (at >= sender->waiting) return;
+    SentRequest *requests = sender->requests, ended = requests[at];
+    memmove(&requests[at], &requests[at + 1], (--sender->waiting - at) * sizeof ended);
+    if (sender->waiting == 0) sender->needs_fallback = false;
+    Py_DECREF(ended.waiter);
+    Py_DECREF(ended.row);
+    Py_DECREF(ended.options);
+}
+
+/* Return the index of the request with this call id, or `waiting` if there is none. An index is
+ * valid only until Python code runs. */
+static size_t index_of(const Sender *sender, uint64_t call) {
+    size_t at = 0;
+    while (at < sender->waiting && sender->requests[at].call != call) at++;
+    return at;
 }
 
 /* ---- sending */
 
 /* Get the last call id and the coordinator's time. False if the connection cannot send now. */
 static bool open_call(Sender *sender, unsigned long long *last, long long *clock_ms) {
-    PyObject *result = PyObject_CallMethodNoArgs(sender->connection, open_now);
+    PyObject *method = sender->waiting ? open_calls : open_now;
+    PyObject *result = PyObject_CallMethodNoArgs(sender->connection, method);
     if (result == NULL || result == Py_None) {
         Py_XDECREF(result);
         return false;
@@ -61,11 +74,10 @@ static void put_exact_get(Buffer *out) {
     append_bytes(out, (Slice){fields, sizeof fields});
 }
 
-bool encode_request(Sender *sender, const Operation *operation, uint64_t call, uint64_t clock_ms) {
+bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_t clock_ms) {
     Buffer *out = &sender->out;
     bool is_put = operation->kind == CLIENT_PUT, is_exact = operation->kind == CLIENT_EXACT;
-    sender->kind = operation->kind;
-    sender->call = call;
+    operation->call = call;
     clear_buffer(out);
     size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, operation->kind);
     put_uint(out, clock_ms + operation->timeout_ms);
@@ -84,12 +96,14 @@ bool encode_request(Sender *sender, const Operation *operation, uint64_t call, u
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
 
-static bool send_request(Sender *sender) {
+/* A request that follows others waits for the end of the loop's iteration, to share a write. */
+static bool send_request(Sender *sender, uint64_t call) {
+    PyObject *method = sender->waiting > 1 ? send_soon : send_now;
     PyObject *frame = PyBytes_FromStringAndSize((const char *)sender->out.ptr,
                                                 (Py_ssize_t)sender->out.size);
-    PyObject *last = PyLong_FromUnsignedLongLong(sender->call), *sent = NULL;
+    PyObject *last = PyLong_FromUnsignedLongLong(call), *sent = NULL;
     if (frame != NULL && last != NULL)
-        sent = PyObject_CallMethodObjArgs(sender->connection, send_now, frame, last, NULL);
+        sent = PyObject_CallMethodObjArgs(sender->connection, method, frame, last, NULL);
     Py_XDECREF(frame);
     Py_XDECREF(last);
     Py_XDECREF(sent);
@@ -142,7 +156,8 @@ static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t
         PyErr_SetString(PyExc_TypeError, "submit() takes row, options and optionally is_exact");
         return NULL;
     }
-    if (!sender->is_open || sender->is_waiting) Py_RETURN_NONE;
+    size_t most = sender->is_pipelined && !sender->loan.is_active ? MAX_PIPELINED : 1;
+    if (!sender->is_open || sender->waiting >= most) Py_RETURN_NONE;
     bool is_exact = count == 3 && args[2] == Py_True;
     if (read_operation(sender, args[0], args[1], is_exact, &operation) != 1 ||
         !open_call(sender, &last, &clock_ms) || !read_clock(sender->clock, &now))
@@ -151,7 +166,7 @@ static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t
     PyObject *future = PyObject_CallMethodNoArgs(sender->loop, create_future);
     if (future == NULL) return NULL;
     track_request(sender, &operation, future, now);
-    bool ok = send_request(sender);
+    bool ok = send_request(sender, operation.call);
     if (ok && !sender->is_used) {
         sender->is_used = true;
         PyObject *result = PyObject_CallNoArgs(sender->on_first);
@@ -159,7 +174,7 @@ static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t
         Py_XDECREF(result);
     }
     if (!ok) {
-        clear_request(sender);
+        clear_request(sender, index_of(sender, operation.call));
         Py_CLEAR(future);
     }
     return future;
@@ -191,15 +206,11 @@ static PyObject *decode_exact_get(Reader *reader) {
     return Py_BuildValue("KKNK", end, version, bytes_or_none(value), left_ms);
 }
 
-PyObject *decode_reply(Sender *sender, Slice payload) {
-    Reader reader = {payload.ptr, payload.ptr + payload.size, false};
-    size_t fields = read_array(&reader);
-    if (read_uint(&reader) != sender->call || reader.failed) return NULL;
-    sender->needs_fallback = true; /* reset if the rest is as expected */
+static PyObject *decode_result(Reader reader, size_t fields, uint64_t request_kind) {
     uint64_t kind = read_uint(&reader);
-    if (sender->kind == CLIENT_EXACT)
+    if (request_kind == CLIENT_EXACT)
         return fields == 8 && kind == EXACT_DONE ? decode_exact_get(&reader) : NULL;
-    bool is_put = sender->kind == CLIENT_PUT;
+    bool is_put = request_kind == CLIENT_PUT;
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), seal = is_put ? first : read_single(&reader);
     bool is_degraded = is_put ? false : read_bool(&reader);
@@ -210,42 +221,55 @@ PyObject *decode_reply(Sender *sender, Slice payload) {
                          is_degraded ? Py_True : Py_False);
 }
 
-void record_latency(Sender *sender, double now) {
-    double rtt_s = now - sender->sent_at;
+PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
+    Reader reader = {payload.ptr, payload.ptr + payload.size, false};
+    size_t fields = read_array(&reader);
+    *at = index_of(sender, read_uint(&reader));
+    if (*at == sender->waiting || reader.failed) return NULL;
+    PyObject *result = decode_result(reader, fields, sender->requests[*at].kind);
+    if (result == NULL) sender->needs_fallback = true;
+    return result;
+}
+
+void record_latency(Sender *sender, size_t at, double now) {
+    double rtt_s = now - sender->requests[at].sent_at;
     if (rtt_s > sender->max_rtt_s) sender->max_rtt_s = rtt_s;
     if (sender->replies++ == 0 || rtt_s < sender->min_rtt_s) sender->min_rtt_s = rtt_s;
 }
 
 /* Record the latency and resolve the future, unless it is already done. On error, returns false
  * with an exception set, and leaves the operation in flight for the slow path. */
-static bool resolve(Sender *sender, PyObject *result) {
+static bool resolve(Sender *sender, size_t at, PyObject *result) {
     double now;
+    uint64_t call = sender->requests[at].call;
     if (!read_clock(sender->clock, &now)) return false;
-    record_latency(sender, now);
-    PyObject *future = Py_NewRef(sender->waiter), *ret = NULL;
+    if ((at = index_of(sender, call)) == sender->waiting) return true;
+    record_latency(sender, at, now);
+    PyObject *future = Py_NewRef(sender->requests[at].waiter), *ret = NULL;
     PyObject *is_done = PyObject_CallMethodNoArgs(future, done);
     if (is_done != NULL)
         ret = is_done == Py_True ? Py_NewRef(Py_None)
                                  : PyObject_CallMethodOneArg(future, set_result, result);
-    if (ret != NULL) clear_request(sender);
+    if (ret != NULL) clear_request(sender, index_of(sender, call));
     Py_XDECREF(is_done);
     Py_XDECREF(ret);
     Py_DECREF(future);
     return ret != NULL;
 }
 
-/* Process one message. Returns 1 if it was the awaited reply, 0 if not, and -1 on error. */
+/* Process one message. Returns 1 if it was an awaited reply, 0 if not, and -1 on error. */
 static int handle_reply(Sender *sender, const uint8_t *payload, size_t size) {
-    if (!sender->is_waiting) return 0;
-    PyObject *result = decode_reply(sender, (Slice){payload, size});
+    size_t at;
+    PyObject *result = decode_reply(sender, (Slice){payload, size}, &at);
     if (result == NULL) return PyErr_Occurred() ? -1 : 0;
-    bool ok = resolve(sender, result);
+    bool ok = resolve(sender, at, result);
+    if (!ok) sender->needs_fallback = true;
     Py_DECREF(result);
     return ok ? 1 : -1;
 }
 
 static PyObject *sender_begin(Sender *sender, PyObject *Py_UNUSED(size)) {
-    return PyBool_FromLong(sender->is_waiting);
+    return PyBool_FromLong(sender->waiting > 0);
 }
 
 static PyObject *sender_take(Sender *sender, PyObject *payload) {
@@ -259,10 +283,16 @@ static PyObject *sender_take(Sender *sender, PyObject *payload) {
 static PyObject *sender_take_frames(Sender *sender, PyObject *chunk) {
     Py_buffer bytes;
     if (PyObject_GetBuffer(chunk, &bytes, PyBUF_SIMPLE)) return NULL;
-    Slice payload = frame_payload(bytes.buf, (size_t)bytes.len);
-    int consumed = payload.ptr == NULL ? 0 : handle_reply(sender, payload.ptr, payload.size);
+    const uint8_t *start = bytes.buf;
+    size_t taken = 0;
+    int consumed = 1;
+    while (consumed == 1) {
+        Slice payload = frame_payload(start + taken, (size_t)bytes.len - taken);
+        consumed = payload.ptr == NULL ? 0 : handle_reply(sender, payload.ptr, payload.size);
+        if (consumed == 1) taken += FRAME_HEAD + payload.size;
+    }
     PyBuffer_Release(&bytes);
-    return consumed < 0 ? NULL : PyLong_FromSize_t(consumed ? FRAME_HEAD + payload.size : 0);
+    return consumed < 0 ? NULL : PyLong_FromSize_t(taken);
 }
 
 static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
@@ -272,14 +302,15 @@ static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
 
 /* ---- handing over to the slow path */
 
-/* detach(): stop tracking the operation in flight, so that the slow path can take it over. Returns
+/* detach(): stop tracking the oldest operation, so that the slow path can take it over. Returns
  * (message kind, row, options, waiter, call id, send time), or None if there is none. */
 static PyObject *sender_detach(Sender *sender, PyObject *Py_UNUSED(unused)) {
-    if (!sender->is_waiting) Py_RETURN_NONE;
-    PyObject *request = Py_BuildValue("iOOOKd", (int)sender->kind, sender->row,
-                                      sender->options, sender->waiter,
-                                      (unsigned long long)sender->call, sender->sent_at);
-    if (request != NULL) clear_request(sender);
+    if (sender->waiting == 0) Py_RETURN_NONE;
+    const SentRequest *oldest = &sender->requests[0];
+    PyObject *request = Py_BuildValue("iOOOKd", (int)oldest->kind, oldest->row, oldest->options,
+                                      oldest->waiter, (unsigned long long)oldest->call,
+                                      oldest->sent_at);
+    if (request != NULL) clear_request(sender, 0);
     return request;
 }
 
@@ -316,14 +347,16 @@ static int sender_traverse(Sender *sender, visitproc visit, void *arg) {
     Py_VISIT(sender->clock);
     Py_VISIT(sender->on_first);
     Py_VISIT(sender->on_fallback);
-    Py_VISIT(sender->waiter);
-    Py_VISIT(sender->row);
-    Py_VISIT(sender->options);
+    for (size_t at = 0; at < sender->waiting; at++) {
+        Py_VISIT(sender->requests[at].waiter);
+        Py_VISIT(sender->requests[at].row);
+        Py_VISIT(sender->requests[at].options);
+    }
     return 0;
 }
 
 static int sender_clear(Sender *sender) {
-    clear_request(sender);
+    while (sender->waiting) clear_request(sender, 0);
     Py_CLEAR(sender->connection);
     Py_CLEAR(sender->local);
     Py_CLEAR(sender->loop);
@@ -355,12 +388,12 @@ static PyMethodDef sender_methods[] = {
      "End the loan. Return (number of reads, unprocessed input, whether the socket is closed)."},
     {"begin", (PyCFunction)sender_begin, METH_O, "Return whether a reply is awaited."},
     {"take", (PyCFunction)sender_take, METH_O,
-     "Consume a payload if it is the awaited reply, and return whether it was."},
+     "Consume a payload if it is an awaited reply, and return whether it was."},
     {"take_frames", (PyCFunction)sender_take_frames, METH_O,
-     "Consume the first frame if it is the awaited reply. Return the bytes consumed."},
+     "Consume frames for as long as they are awaited replies. Return the bytes consumed."},
     {"end", (PyCFunction)sender_end, METH_O, "Call `on_fallback` after an unusual reply."},
     {"detach", (PyCFunction)sender_detach, METH_NOARGS,
-     "Return and forget the operation in flight."},
+     "Return and forget the oldest operation in flight."},
     {"latencies", (PyCFunction)sender_latencies, METH_NOARGS,
      "Return (reply count, shortest latency, longest latency) since the last call, in seconds."},
     {NULL, NULL, 0, NULL},
@@ -374,13 +407,16 @@ static PyMemberDef sender_members[] = {
      "True while a thread is inside `call`."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When two threads last wanted the connection at the same time."},
-    {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "True if no other operation is in flight."},
+    {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
+    {"is_pipelined", T_BOOL, offsetof(Sender, is_pipelined), 0,
+     "True if it accepts operations while others are in flight."},
     {"in_order", T_BOOL, offsetof(Sender, in_order), READONLY,
      "Always False: replies may be processed in any order."},
     {"is_used", T_BOOL, offsetof(Sender, is_used), 0, "True once `on_first` was called."},
-    {"is_waiting", T_BOOL, offsetof(Sender, is_waiting), READONLY,
-     "True while a reply is awaited."},
-    {"sent_at", T_DOUBLE, offsetof(Sender, sent_at), READONLY, "When the last request was sent."},
+    {"waiting", T_PYSSIZET, offsetof(Sender, waiting), READONLY,
+     "The number of operations in flight."},
+    {"sent_at", T_DOUBLE, offsetof(Sender, requests[0].sent_at), READONLY,
+     "When the oldest of them was sent."},
     {"default_s", T_DOUBLE, offsetof(Sender, default_s), 0, "The client's default time-out."},
     {"extended_s", T_DOUBLE, offsetof(Sender, extended_s), 0,
      "The time-out that is sent for operations with the default time-out."},
@@ -392,7 +428,7 @@ static PyMemberDef sender_members[] = {
 static PyTypeObject SenderType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Sender",
-    .tp_doc = "Sends one simple operation at a time to a coordinator.",
+    .tp_doc = "Sends simple operations on single keys to a coordinator.",
     .tp_basicsize = sizeof(Sender),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = sender_new,
@@ -409,10 +445,12 @@ int add_sender(PyObject *module) {
         PyObject **name;
         const char *text;
     } names[] = {{&open_now, "open_now"},           {&send_now, "send_now"},
+                 {&open_calls, "open_calls"},       {&send_soon, "send_soon"},
                  {&create_future, "create_future"}, {&set_result, "set_result"},
                  {&done, "done"}};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++)
         if ((*names[i].name = PyUnicode_InternFromString(names[i].text)) == NULL) return -1;
     if (PyType_Ready(&SenderType)) return -1;
+    if (PyModule_AddIntConstant(module, "MAX_PIPELINED", MAX_PIPELINED)) return -1;
     return PyModule_AddObjectRef(module, "Sender", (PyObject *)&SenderType);
 }

@@ -162,6 +162,11 @@ class Connection(asyncio.Protocol):
         return self._transport.get_extra_info("peername")
 
     @property
+    def own_host(self) -> str:
+        """The address of this side of the connection, without the port, or "" if unknown."""
+        return str((self._transport.get_extra_info("sockname") or [""])[0])
+
+    @property
     def in_flight(self) -> int:
         return len(self._waiting)
 
@@ -285,6 +290,11 @@ class Connection(asyncio.Protocol):
         else:
             self._calls.sent = last
             self._write(frames)
+
+    def send_soon(self, frames: bytes, last: int) -> None:
+        """Queue calls as `send_now` sends them, so that they share a write with later ones."""
+        self._calls.last = last
+        self._queue(frames)
 
     def await_call(
         self, call: int, on_reply: OnReply, on_failure: OnFailure, timeout_s: float

@@ -51,6 +51,7 @@ class Coordinators:
     def __init__(self, one: Any) -> None:
         self.channels = Channels({"c1": one}, None, 0)
         self.ordered = self.channels.ordered
+        self.slowest_round_trip_s = self.channels.slowest_round_trip_s
         self.begun = self.ended = lambda: None
         self.mark_failed = self.mark_silent = lambda *_: None
 

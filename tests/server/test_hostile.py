@@ -191,7 +191,7 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
         sender.detach()
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):
-            if not sender.is_waiting:
+            if not sender.waiting:
                 assert sender.submit(row, (2.0, (0, False)), reply is exact[1]) is not None
             answered += sender.take(damaged(rng, payload, 30))
     assert 10_000 < answered < 900_000

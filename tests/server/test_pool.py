@@ -69,14 +69,10 @@ def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Pa
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             await until(lambda: size(client) == 2)
-            gone = cluster.coordinators["c1"].record
-            assert gone is not None
-            seeds = client.session._seed_peers
-            assert (gone.host, gone.port) in [peer.address for peer in seeds]
+            channel = client.session.channels.named()["c1"]
             await cluster.end_coordinator("c1")
-            await until(lambda: size(client) == 1)
-            await until(lambda: len(client.session._seed_peers) == len(seeds) - 1)
-            assert all(peer.closed for peer in seeds if peer.address == (gone.host, gone.port))
+            await until(lambda: size(client) == 1 and channel.closed)
+            await until(lambda: not client.session._seed_peers.peers)
             for node in cluster.nodes.values():
                 await until(lambda node=node: names(node.view) == ["c2"])
             found = await status(client.session, cluster.credentials)

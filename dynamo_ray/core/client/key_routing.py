@@ -1,0 +1,48 @@
+"""Routing by key: a client sends each key to the coordinator beside one of the key's owners.
+
+Each coordinator then talks to only a few nodes, so its messages carry many keys however large the
+cluster is. Any coordinator serves any key, so an outdated table costs only time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.ring import NodeId, Ring
+
+
+def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
+    """Return the name of the best of `coordinators` for each partition.
+
+    That is one beside the earliest owner that has any, because the first owner mints.
+    """
+    beside = _beside(ring, coordinators)
+    anywhere = [one.name for one in coordinators]
+    by_route = [
+        next((beside[owner] for owner in owners if owner in beside), anywhere)
+        for owners in ring.route_owners
+    ]
+    turns = list(range(len(by_route)))
+    table = []
+    for route in ring.route_keys_of(range(ring.partitions)):
+        names = by_route[route]
+        table.append(names[turns[route] % len(names)])
+        turns[route] += 1
+    return table
+
+
+def _beside(ring: Ring, coordinators: Sequence[MemberRecord]) -> dict[NodeId, list[str]]:
+    """Divide each machine's coordinators among its nodes."""
+    names: dict[str, list[str]] = {}
+    for record in coordinators:
+        names.setdefault(record.machine, []).append(record.name)
+    nodes: dict[str, list[NodeId]] = {}
+    for member in ring.members:
+        if member.machine in names:
+            nodes.setdefault(member.machine, []).append(member.node)
+    return {
+        node: names[machine][turn % len(names[machine]) :: len(there)]
+        for machine, there in nodes.items()
+        for turn, node in enumerate(there)
+    }
