@@ -41,7 +41,7 @@ static PyObject *front_end(Front *front, PyObject *Py_UNUSED(unused)) {
     PyObject *fresh = PyList_New(0), *handover = PyList_New(0);
     bool ok = fresh != NULL && handover != NULL;
     for (Pending *req = front->handover.first; ok && req != NULL; req = req->next) {
-        if (!(ok = report_request(req))) break;
+        if (!(ok = report_request(front, req))) break;
         PyObject *item = Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
                                        messages_of(req), req->payload.ptr,
                                        (Py_ssize_t)req->payload.size);

@@ -73,7 +73,7 @@ struct Pending {
     Pending *prev, *next;
     PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
     Link *client;              /* set if a lease began the request; `handle` may then be NULL */
-    uint64_t weight, wall_ms;
+    uint64_t weight, wall_ms;  /* the weight is 0 for a small request that a lease began */
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
@@ -125,7 +125,7 @@ typedef struct {
     Lease *lease;      /* NULL outside a lease */
     PyObject *handler; /* the Python object that lent the coordinator */
     double max_timeout_s;
-    int64_t requests, weight; /* of the unanswered requests that the lease has begun */
+    bool must_report; /* the state machine must learn of every request when the lease ends */
     Totals totals[REQUEST_KINDS];
     Link *replies_to; /* the client for which `Front.replies` holds answers */
 } FrontLease;
@@ -159,6 +159,7 @@ typedef struct {
     Merge merge;
     Buffer body, seals, replies;
     FrontLease lease;
+    int64_t unreported, unreported_weight; /* of the unanswered requests without a handle */
 } Front;
 
 extern PyTypeObject FrontType;
@@ -323,6 +324,6 @@ PyObject *exact_answer_columns(const Pending *req);
 int answer_in_lease(Front *front, Pending *req);
 
 /* Create the handle of a request that a lease began, unless it has one. Returns false on error. */
-bool report_request(Pending *req);
+bool report_request(Front *front, Pending *req);
 
 #endif

@@ -119,7 +119,7 @@ void record_latencies(Front *front, double now) {
 static bool deliver(Front *front, Pending *req) {
     int rc = req->handle == NULL ? answer_in_lease(front, req) : 0;
     if (rc != 0 || is_for_guests(front)) return rc == 1;
-    PyObject *result = report_request(req) ? build_answer(front, req) : NULL;
+    PyObject *result = report_request(front, req) ? build_answer(front, req) : NULL;
     bool ok = result != NULL && PyList_Append(front->answers, result) == 0;
     Py_XDECREF(result);
     return ok;

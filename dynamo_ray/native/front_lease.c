@@ -1,8 +1,11 @@
 /* A coordinator's part of a lease (lease.h): begins and answers light requests without Python.
  *
  * Such a request has no handle. The state machine learns of it in one of two ways. If it is
- * answered during the lease, it only adds to the totals that `take_back` gets. Otherwise
- * `report_request` creates its handle, and it continues like a request that Python admitted. */
+ * answered during a lease, it only adds to the totals that `take_back` gets. Otherwise
+ * `report_request` creates its handle, and it continues like a request that Python admitted.
+ *
+ * A request outlasts its lease without a handle, unless a limit was reached. An answer with a
+ * handle ends the lease, so under steady load each lease would otherwise cut short the next. */
 #include "front.h"
 
 static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {
@@ -31,14 +34,23 @@ static int acquire(Link *link) {
 /* ---- requests from clients */
 
 static bool read_allowance(Link *link) {
-    long long weight, requests, reply_bytes;
+    long long weight, requests, reply_bytes, small, small_weight;
     if (link->allowance.is_known) return true;
     assert(!link->lease->has_guests);
     PyObject *result = PyObject_CallMethod(link->handler, "allowance", NULL);
-    bool ok = result != NULL && PyArg_Parse(result, "(LLL)", &weight, &requests, &reply_bytes);
+    bool ok = result != NULL && PyArg_Parse(result, "(LLLLL)", &weight, &requests, &reply_bytes,
+                                            &small, &small_weight);
     Py_XDECREF(result);
-    if (ok) link->allowance = (Allowance){true, weight, requests, reply_bytes};
+    if (ok) link->allowance = (Allowance){true, weight, requests, reply_bytes, small, small_weight};
     return ok;
+}
+
+/* Add an unanswered request without a handle to the counts (`sign` is 1), or remove it (-1). */
+static void count_unreported(Front *front, Pending *req, int sign) {
+    front->unreported += sign;
+    front->unreported_weight += sign * (int64_t)req->weight;
+    if (req->weight == 0) req->client->small_requests += sign;
+    assert(front->unreported >= 0 && req->client->small_requests >= 0);
 }
 
 /* Start the request in `payload`. Returns 1 if started, 0 if Python must do it, and -1 on error. */
@@ -46,11 +58,17 @@ static int start_request(Front *front, Link *link, Slice payload) {
     FrontLease *lease = &front->lease;
     const Allowance *allowance = &link->allowance;
     const ClientRequest *request = &front->parsed;
-    if (lease->requests >= allowance->requests) return 0;
     if (!read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size)) return 0;
     double expires = (double)request->expires_ms / 1000, latest = front->now + lease->max_timeout_s;
     if (front->now >= expires) return 0;
-    if (lease->weight + (int64_t)weight_of(request) > allowance->weight) return 0;
+    int64_t weight = (int64_t)weight_of(request);
+    bool is_small = request->count == 1 && weight <= allowance->small_weight &&
+                    link->small_requests < allowance->small_requests;
+    bool has_room = front->unreported < allowance->requests &&
+                    (is_small || front->unreported_weight + weight <= allowance->weight);
+    /* A guest can neither borrow a link nor report a request, so none may be left to it. */
+    if (!has_room || link->is_local) lease->must_report = true;
+    if (!has_room) return 0;
     Pending *req = prepare(front);
     if (req == NULL) return PyErr_Occurred() ? -1 : 0;
     req->call = request->call;
@@ -60,19 +78,20 @@ static int start_request(Front *front, Link *link, Slice payload) {
         return -1;
     }
     req->client = (Link *)Py_NewRef(link);
-    lease->requests++;
-    lease->weight += (int64_t)req->weight;
+    if (is_small) req->weight = 0;
+    count_unreported(front, req, 1);
     start_pending(front, req);
     return 1;
 }
 
-bool report_request(Pending *req) {
+bool report_request(Front *front, Pending *req) {
     if (req->handle != NULL) return true;
     assert(!req->client->lease->has_guests);
     req->handle = PyObject_CallMethod(
         req->client->handler, "report", "KiKddKO", (unsigned long long)req->call,
         (int)req->kind, (unsigned long long)req->weight, req->deadline,
         req->start_time, (unsigned long long)req->wall_ms, req->is_answered ? Py_True : Py_False);
+    if (req->handle != NULL && !req->is_answered) count_unreported(front, req, -1);
     return req->handle != NULL;
 }
 
@@ -102,7 +121,10 @@ static bool queue_answer(Front *front, Link *client, Slice frame) {
 int answer_in_lease(Front *front, Pending *req) {
     FrontLease *lease = &front->lease;
     Link *client = req->client;
-    if (lease->lease == NULL || !client->loan.is_active) return 0;
+    if (lease->lease == NULL) return 0;
+    int is_borrowed = borrow_link(client);
+    if (is_borrowed != 1) return is_borrowed;
+    if (!read_allowance(client)) return -1;
     if ((int64_t)found_bytes(req) > client->allowance.reply_bytes) return 0; /* saves encoding it */
     if (!encode_answer(front, req)) return -1;
     if ((int64_t)front->body.size > client->allowance.reply_bytes) return 0;
@@ -112,8 +134,7 @@ int answer_in_lease(Front *front, Pending *req) {
     if (totals->requests++ == 0 || took_s < totals->quickest_s) totals->quickest_s = took_s;
     totals->keys += req->count;
     totals->total_s += took_s;
-    lease->requests--;
-    lease->weight -= (int64_t)req->weight;
+    count_unreported(front, req, -1);
     return 1;
 }
 
@@ -167,20 +188,11 @@ static bool flush(PyObject *path, Lease *lease) {
     return true;
 }
 
-static bool report_unanswered(List *list) {
+static bool report_unanswered(Front *front, List *list) {
     for (Pending *req = list->first; req != NULL; req = req->next)
-        if (!req->is_answered && !report_request(req)) return false;
+        if (!req->is_answered && !report_request(front, req)) return false;
     return true;
 }
-
-#ifndef NDEBUG
-/* Return whether the state machine knows of every request whose client still waits. */
-static bool are_reported(const List *list) {
-    for (const Pending *req = list->first; req != NULL; req = req->next)
-        if (!req->is_answered && req->handle == NULL) return false;
-    return true;
-}
-#endif
 
 static PyObject *totals_tuple(const Totals *totals) {
     return Py_BuildValue("KKdd", (unsigned long long)totals->requests,
@@ -194,9 +206,9 @@ static bool release(PyObject *path) {
     PyObject *result = NULL;
     front->lease = (FrontLease){0};
     clear_buffer(&front->replies);
-    if (lease.requests == 0 ||
-        (report_unanswered(&front->open) && report_unanswered(&front->handover))) {
-        assert(are_reported(&front->open) && are_reported(&front->handover));
+    if (!lease.must_report || front->unreported == 0 ||
+        (report_unanswered(front, &front->open) && report_unanswered(front, &front->handover))) {
+        assert(!lease.must_report || front->unreported == 0);
         result = PyObject_CallMethod(lease.handler, "take_back", "NNN",
                                      totals_tuple(&lease.totals[0]), totals_tuple(&lease.totals[1]),
                                      totals_tuple(&lease.totals[2]));

@@ -17,7 +17,7 @@ typedef struct FastPath FastPath;
 /* The limits for a client's requests during one lease; see Allowance in core/coordination. */
 typedef struct {
     bool is_known;
-    int64_t weight, requests, reply_bytes;
+    int64_t weight, requests, reply_bytes, small_requests, small_weight;
 } Allowance;
 
 /* A connection, as a lease sees it. */
@@ -35,6 +35,7 @@ typedef struct {
     Buffer input;  /* what the lease has read but not handled; for a local link, its answers */
     Loan loan;
     Allowance allowance;
+    int64_t small_requests; /* those of this client that are unanswered and have no handle */
 } Link;
 
 /* The functions through which a lease uses a fast path. */

@@ -85,7 +85,7 @@ class Cluster:
         self.server.coordinator._limit.size = 1 << 40
         self.suspected: frozenset[bytes] = frozenset()
         self.server.detector = SimpleNamespace(  # type: ignore[assignment]
-            silence_of=lambda node, now: SimpleNamespace(silence_s=10.0)
+            silence_s=lambda node, now: 10.0
         )
         self.answers: list[tuple[int, Any]] = []
         # All messages sent to nodes, without their call ids and deadlines.

@@ -13,7 +13,7 @@ from typing import Any
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
-from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, QueuedRequest
+from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, SMALL_WEIGHT, QueuedRequest
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
@@ -86,11 +86,12 @@ class Coordinator(BaseCoordinator[Operation]):
         Within them, requests affect neither the concurrency limit nor the fair queue. So their
         order does not matter, and `on_lease_ended` needs only totals.
         """
-        is_plain = not self._fairness.is_heavy_reader(client) and not self.speculation.slow
-        if not self._has_room_for(client, now) or not is_plain:
+        fairness, has_room = self._fairness, self._has_room_for(client, now)
+        if fairness.is_heavy_reader(client) or self.speculation.slow:
             return Allowance(0, 0, 0)  # `allows_fast_path` decides on each request
-        requests = self._limits.in_flight - self._unanswered
-        return Allowance(self._limit.light_room, requests, LIGHT_BYTES)
+        weight = self._limit.light_room if has_room else 0
+        requests = self._limits.in_flight - self._unanswered - fairness.waiting
+        return Allowance(weight, requests, LIGHT_BYTES, fairness.small_room(client), SMALL_WEIGHT)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:
         fairness, limit = self._fairness, self._limit

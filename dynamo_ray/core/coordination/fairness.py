@@ -11,6 +11,9 @@ from dynamo_ray.core.coordination.steps import TraceRecorder
 
 QUANTUM = 64 * 1024
 LIGHT_BYTES = 16 * 1024
+# A lease starts this many single-key requests of a client at once, each up to this weight. That is
+# as many as a client pipelines (native/sender.h).
+SMALL_REQUESTS, SMALL_WEIGHT = 32, 4 * KEY_COST
 SHARED_FOR_S = 60.0
 
 
@@ -88,6 +91,10 @@ class FairQueue:
         size = KEY_COST * (len(message.keys) + self._in_progress.get(request.client, 0))
         size += sum(map(len, filter(None, getattr(message, "values", ()))))
         return size <= LIGHT_BYTES
+
+    def small_room(self, client: Hashable) -> int:
+        """Return how many small requests of `client` may skip the queue during a lease."""
+        return 0 if client in self._queues else SMALL_REQUESTS - self._in_progress.get(client, 0)
 
     def add(self, request: QueuedRequest) -> None:
         queue = self._queues.get(request.client)

@@ -31,12 +31,16 @@ class FastPathRequest:
 class Allowance(NamedTuple):
     """The limits within which a lease may begin and answer requests without the state machine.
 
-    `weight` and `requests` limit the lease's unanswered requests, of all clients together.
+    `weight` and `requests` limit the lease's unanswered requests, of all clients together. Up to
+    `small_requests` of this client do not count against `weight`, if each has a single key and
+    weighs at most `small_weight`.
     """
 
     weight: int
     requests: int
     reply_bytes: int
+    small_requests: int = 0
+    small_weight: int = 0
 
 
 class LeaseTotals(NamedTuple):
