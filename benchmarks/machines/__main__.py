@@ -24,6 +24,7 @@ from benchmarks.machines.real import real
 from benchmarks.machines.shape import ZONES
 from benchmarks.machines.throughput import control, curve, dead, gains, grown, two
 from benchmarks.machines.trial import Trial
+from dynamo_ray import native
 
 SECTIONS = {
     one.__name__: one
@@ -36,6 +37,8 @@ METERS = {"priced": Priced, "measured": Measured}
 def main(argv: Sequence[str] | None = None) -> None:
     options = _options(argv)
     print("This is a model: real servers and clients, in virtual time, each on a virtual core.")
+    if native.module() is None:
+        print("The fast path is not available, so all requests run in Python.")
     trial = Trial(
         _prices(options.prices),
         options.machines,

@@ -19,6 +19,7 @@ OPERATIONS_PER_CALLER = 10
 NOTICE_S = 1.0  # after which all members and clients have noticed a failure
 COLUMNS = (
     "operations/s",
+    "over ms",
     "median ms",
     "p99.9 ms",
     "failed",
@@ -43,6 +44,7 @@ class Throughput:
         latencies, busy_s = self.latencies, self.busy_s.values()
         return (
             round(self.per_s, -2),
+            1000 * self.seconds,
             latencies.percentile_ms(50),
             latencies.percentile_ms(99.9),
             latencies.failed,
@@ -137,7 +139,12 @@ def _at_full_load(trial: Trial, *clusters: Cluster) -> Throughput:
     model = clusters[0].model
     model.meter = trial.meter(Priced)
     load = Load(*clusters, callers=trial.callers)
-    load.warm_up(trial.warm_up)
+    load.warm_up(trial.warm_up * 2 // 3)
+    load.stop()
+    # The load is shorter than a tick, but the state that timers leave behind must show.
+    model.wait(clusters[0].charter.settings.times.tick_s)
+    load = Load(*clusters, callers=trial.callers)
+    load.warm_up(trial.warm_up // 3)
     began = model.now
     callers = trial.callers * len(model.usage_of(CLIENT))
     latencies = load.run(max(trial.operations, OPERATIONS_PER_CALLER * callers))
