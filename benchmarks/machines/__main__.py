@@ -44,7 +44,6 @@ def main(argv: Sequence[str] | None = None) -> None:
         options.machines,
         options.clients,
         options.callers,
-        options.warm_up,
         options.operations,
         options.seed,
         METERS.get(options.meter),
@@ -75,7 +74,6 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--machines", type=sizes, default=(), metavar="N,N", help="instead of a section's sizes")
     add("--clients", type=count, default=Trial.clients, help="on each machine, at full load")
     add("--callers", type=count, default=Trial.callers, help="in each client, at full load")
-    add("--warm-up", type=count, default=Trial.warm_up, help="operations of each client")
     add("--operations", type=count, default=Trial.operations, help="the fewest to measure")
     add("--seed", type=int, default=Trial.seed)
     add("--meter", choices=METERS, help="charge counted work, or the processor time that it took")

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from benchmarks.machines.cluster import Cluster
 from benchmarks.machines.cores import new_model
-from benchmarks.machines.load import Load
+from benchmarks.machines.load import Load, warm_up
 from benchmarks.machines.meters import ROLES, Measured, Meter, Priced, Prices
 
 MACHINES = 3  # few processes disturb each other's caches least
@@ -105,9 +105,10 @@ def _groups(prices: Prices, operations: int, clients: int, callers: int) -> Iter
             cluster = Cluster(model, MACHINES)
             cluster.fill()
             cluster.connect(cluster.machines * clients)
+            warm_up(cluster)
             model.meter = recorder
             load = Load(cluster, callers=callers)
-            load.run(operations // 2)
+            load.run(operations // 6)
             recorder.steps.clear()
             load.run(operations)
     for kind in sorted(counted.steps.keys() & timed.steps.keys()):

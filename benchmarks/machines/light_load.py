@@ -14,7 +14,7 @@ from benchmarks.machines.shape import ZONES
 from benchmarks.machines.trial import Trial, print_head, print_row, shown
 
 CLIENTS, PER_S = 12, 400.0  # operations a second of each client
-SILENCE_S = 1.5
+WARM_UP_S = SILENCE_S = 1.5
 DISTANT_S = 0.040
 MOVED_KEYS, MOVED_VALUE_BYTES = 8000, 1000  # on each of the first machines
 EVENT_COLUMNS = (
@@ -96,7 +96,7 @@ def zones(trial: Trial) -> None:
                 model.meter = trial.meter(Measured)
                 for per_s in (5, int(PER_S)):
                     load = Load(cluster, per_s=per_s)
-                    model.wait(1.5)
+                    model.wait(WARM_UP_S)
                     ended = load.run(max(200, per_s * machines))
                     load.stop()
                     medians = 1000 * median(ended.gets_s), 1000 * median(ended.puts_s)
@@ -109,7 +109,7 @@ def _start_load(trial: Trial, cluster: Cluster, per_s: float = PER_S) -> Load:
     cluster.connect((cluster.machines[:-1] * CLIENTS)[:CLIENTS])
     cluster.model.meter = trial.meter(Measured)
     load = Load(cluster, per_s=per_s)
-    load.warm_up(trial.warm_up)
+    cluster.model.wait(WARM_UP_S)
     return load
 
 

@@ -7,9 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from benchmarks.machines.cluster import Cluster
+from benchmarks.machines.cores import Core
 from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.errors import DynamoError
+
+BURST_PER_COORDINATOR = BUSY_RATE // 2  # a client counts only the third that is in its zone
 
 
 @dataclass
@@ -74,6 +78,30 @@ class Callers:
         self.latencies.puts_s.append(runtime.monotonic() - read_at)
 
 
+def warm_up(*clusters: Cluster) -> None:
+    """Bring clients and members into the state that a long load would leave.
+
+    After a burst of gets, the clients count as busy and connect to further coordinators. Then
+    some requests are followed by a tick, because a measurement may be too short to contain one.
+    """
+    model, keys = clusters[0].model, clusters[0].keys
+    gets = BURST_PER_COORDINATOR * len(clusters[0].coordinators)
+
+    async def burst(client: AsyncClient) -> None:
+        await asyncio.gather(*map(client.get, runtime.rng().choices(keys, k=gets)))
+
+    for core, client in _running_clients(clusters):
+        model.gather([(core, burst(client))])
+    load = Load(*clusters, callers=4)
+    load.run(1)
+    load.stop()
+    model.wait(clusters[0].charter.settings.times.tick_s)
+
+
+def _running_clients(clusters: Sequence[Cluster]) -> list[tuple[Core, AsyncClient]]:
+    return [pair for one in clusters for pair in one.clients.items() if not pair[0].is_suspended]
+
+
 class Load:
     """Load from all running clients of clusters that have the same keys."""
 
@@ -84,14 +112,8 @@ class Load:
         loop = self._callers.closed_loop if callers else self._callers.open_loop
         self._tasks = [
             self._model.start(core, loop(client, callers or per_s))
-            for cluster in clusters
-            for core, client in cluster.clients.items()
-            if not core.is_suspended
+            for core, client in _running_clients(clusters)
         ]
-
-    def warm_up(self, operations_each: int) -> None:
-        """Let the clients choose their coordinators and connect to them."""
-        self.run(operations_each * len(self._tasks))
 
     def record(self) -> Latencies:
         """Reset all statistics, and return those of the operations that end from now on."""

@@ -9,13 +9,13 @@ from itertools import pairwise
 
 from benchmarks.machines.cluster import Cluster
 from benchmarks.machines.cores import new_model
-from benchmarks.machines.load import Latencies, Load
+from benchmarks.machines.load import Latencies, Load, warm_up
 from benchmarks.machines.meters import CLIENT, ROLES, Priced
 from benchmarks.machines.shape import ZONES
 from benchmarks.machines.trial import Trial, print_head, print_row, shown
 
 SIZES = 3, 6, 12, 24, 48
-OPERATIONS_PER_CALLER = 10
+SETTLING_PER_CALLER, OPERATIONS_PER_CALLER = 6, 10
 NOTICE_S = 1.0  # after which all members and clients have noticed a failure
 COLUMNS = (
     "operations/s",
@@ -137,16 +137,12 @@ def _prepared(trial: Trial, cluster: Cluster) -> Cluster:
 
 def _at_full_load(trial: Trial, *clusters: Cluster) -> Throughput:
     model = clusters[0].model
+    callers = trial.callers * len(model.usage_of(CLIENT))
+    warm_up(*clusters)
     model.meter = trial.meter(Priced)
     load = Load(*clusters, callers=trial.callers)
-    load.warm_up(trial.warm_up * 2 // 3)
-    load.stop()
-    # The load is shorter than a tick, but the state that timers leave behind must show.
-    model.wait(clusters[0].charter.settings.times.tick_s)
-    load = Load(*clusters, callers=trial.callers)
-    load.warm_up(trial.warm_up // 3)
+    load.run(SETTLING_PER_CALLER * callers)
     began = model.now
-    callers = trial.callers * len(model.usage_of(CLIENT))
     latencies = load.run(max(trial.operations, OPERATIONS_PER_CALLER * callers))
     writes = sum(usage.writes for usage in model.usage_of(*ROLES))
     busy_s = {role: [usage.busy_s for usage in model.usage_of(role)] for role in ROLES}

@@ -14,7 +14,6 @@ class Trial:
     machines: Sequence[int] = ()  # if empty, each section uses its own sizes
     clients: int = 4  # on each machine, at full load
     callers: int = 16  # in each client, at full load
-    warm_up: int = 300  # operations of each client
     operations: int = 10_000  # the fewest that a figure rests on
     seed: int = 1
     meter_type: type[Meter] | None = None  # if None, each section uses its own

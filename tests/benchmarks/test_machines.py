@@ -18,7 +18,7 @@ from benchmarks.machines.throughput import control, gains
 from benchmarks.machines.trial import Trial
 
 PRICES = Prices(4e-6, 1e-6, 1e-6, dict.fromkeys(ROLES, 0.5e-6), dict.fromkeys(ROLES, 5e-9))
-SMALL = Trial(PRICES, (3, 6), clients=1, callers=8, warm_up=50, operations=800, meter_type=Priced)
+SMALL = Trial(PRICES, (3, 6), clients=1, callers=8, operations=800, meter_type=Priced)
 
 
 def call_10_000_times() -> None:
@@ -61,7 +61,7 @@ def test_command_draws_the_curve_and_ends_with_the_smallest_gain(
 ) -> None:
     prices, svg = tmp_path / "prices.json", tmp_path / "curve.svg"
     prices.write_text(json.dumps(asdict(PRICES)))
-    small = "curve --machines 3,6 --clients 1 --callers 4 --warm-up 20 --operations 300"
+    small = "curve --machines 3,6 --clients 1 --callers 4 --operations 300"
     main([*small.split(), "--prices", str(prices), "--svg", str(svg)])
     *_, three, six, _, last = capsys.readouterr().out.splitlines()
     slow, fast = (float(row.split("|")[2].replace(",", "")) for row in (three, six))
