@@ -6,11 +6,19 @@
 #
 # Replace every address. On each storage machine, write its name (such as `m1`) to
 # /var/lib/dynamo_ray/machine, and its zone (such as `a`) to /var/lib/dynamo_ray/zone.
+#
+# Then start the store on the head. With --follow-machines, a machine that joins Ray gets a node,
+# one that Ray drains is emptied, and one that is gone for five minutes is replaced
+# (docs/operating.md):
+#
+#   dynamo-ray start carts --data-dir /var/lib/dynamo_ray/carts --ray-address 192.0.2.10:6379 \
+#     --follow-machines on
 
 cluster_name: dynamo-ray
 
 # Use a fixed set of existing machines. If the autoscaler removed one, its replicas would be lost.
 # So min_workers and max_workers both equal the machine count, and the idle time-out is a year.
+# To grow, add addresses, raise both counts, and run `ray up --no-restart cluster.yaml`.
 provider:
   type: local
   head_ip: 192.0.2.10
@@ -66,6 +74,7 @@ setup_commands:
 #                                      Ray declares the machine dead 15 s later, and shuts down Ray
 #                                      on it when it is reachable again. With a limit of one hour,
 #                                      only TCP's own time-out of about 15 minutes applies.
+#                                      --follow-machines does not wait for that.
 #   RAY_timeout_ms_…, …heartbeat_ms    Makes Ray detect and restart a killed actor sooner.
 #   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
 #                                      machine's memory. Members limit their own memory.

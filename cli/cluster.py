@@ -100,8 +100,8 @@ def _start(
 
     old = load_profile(name)
     if old and _is_up(old):
-        port = shape.arguments().redis_port
-        if not exist_ok and not port:
+        port, follow = shape.arguments().redis_port, shape.arguments().follow_machines
+        if not exist_ok and not port and follow is None:
             raise CommandError(
                 Exit.REFUSED,
                 f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
@@ -114,6 +114,8 @@ def _start(
             there = read_stored(Path(old.data_dir))
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
             shape.arguments().check_running(name, *kept)
+        if follow is not None:
+            _set_following(name, old, follow, change)
         if port:
             render.log(f"cluster {name} is running already; only its Redis port is set")
             if redis_port.set_port(_attached(name, old), port, change) is None:
@@ -225,6 +227,7 @@ def _start_members(
             nodes_per_machine=arguments.nodes_per_machine,
             encrypt=arguments.encrypt,
             redis_port=arguments.redis_port,
+            follow_machines=arguments.follow_machines,
             spread=arguments.spread,
             **arguments.settings,
         )
@@ -301,6 +304,15 @@ def _report_started(name: str, as_json: bool) -> None:
     render.log(f"next:  dynamo-ray status -c {name}")
     render.log(f"       dynamo-ray put -c {name} hello world")
     render.log(f"       dynamo-ray stop {name}")
+
+
+def _set_following(name: str, profile: Profile, replace_after_s: float, change: Change) -> None:
+    from dynamo_ray.cluster import following
+
+    if not change.dry_run:
+        following.change(_attached(name, profile).name, replace_after_s)
+    verb, how = "would be" if change.dry_run else "is now", "on" if replace_after_s else "off"
+    render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
 
 
 def _redis_of(profile: Profile) -> RedisStatus:

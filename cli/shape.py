@@ -71,6 +71,12 @@ class Shape:
         show_default="off",
         empty=True,
     )
+    follow_machines: str | None = option(
+        "Add, empty and replace nodes as Ray's machines come and go. A lost machine is replaced "
+        "after SECONDS (on: 300). Later starts keep the setting. Also works for a running cluster.",
+        metavar="on|off|SECONDS",
+        show_default="off",
+    )
 
     def arguments(self) -> StartArguments:
         from dynamo_ray.cluster.directory import StartArguments
@@ -96,7 +102,18 @@ class Shape:
             self.encrypt or "",
             port_from(self.redis_port) if self.redis_port else None,
             spread=self.spread,
+            follow_machines=_following_from(self.follow_machines),
         )
+
+
+def _following_from(text: str | None) -> float | None:
+    from dynamo_ray.cluster.directory import plain_following
+
+    if text is None:
+        return None
+    if text not in ("on", "off") and not text.isdecimal():
+        raise UsageError(f"--follow-machines cannot be {text!r}; give `on`, `off` or whole seconds")
+    return plain_following(float(text) if text.isdecimal() else text == "on")
 
 
 def port_from(text: str) -> int | str:

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 def run(
     seed: Annotated[int, typer.Option(help="Random seed. The same seed gives the same run.")],
     as_json: bool = JSON,
-    workload: str = option("The clients: mixed, shared, waits or first_seen.", default="mixed"),
+    workload: str = option(
+        "The clients: mixed, shared, waits, first_seen or following.", default="mixed"
+    ),
 ) -> None:
     """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
     from dynamo_ray.sim.runs import WORKLOADS, run_workload

@@ -104,6 +104,8 @@ async def _lost_head(known: Status) -> str:
 
 
 def _show_status(known: Status, copies: dict[int, int]) -> None:
+    from dynamo_ray.core.membership.machines import one_machine_notice
+
     render.show_parts(
         (known.name, "bold"),
         (f"   N={known.n} R={known.r} W={known.w}   {known.partitions} partitions", ""),
@@ -118,6 +120,12 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
         render.show(f"{one['name']}  {one['state']}  {one['address']}", "dim")
     if known.redis.port:
         render.show(f"Redis  {redis_port.summary(known.redis)}")
+    if notice := one_machine_notice(known.n, (node.machine for node in known.nodes)):
+        render.show(notice, "dim")
+    if after_s := known.following.replace_after_s:
+        render.show(f"follows Ray's machines, and replaces one that is gone for {after_s:g} s")
+    for at, text in known.following.done:
+        render.show(f"  {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}  {text}", "dim")
     for remark in _warnings(known, copies):
         render.warn(remark)
 
@@ -193,7 +201,7 @@ def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
                 "the votes that it lacks from their other owners; start those that are down"
             )
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
-    remarks += known.redis.problems + known.placement_problems
+    remarks += known.redis.problems + known.placement_problems + known.following.waiting
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
     if unable > len(known.nodes) - known.w:
         remarks.append("new data is refused: fewer than W nodes have room; reads and deletes go on")

@@ -14,7 +14,10 @@ from zlib import crc32
 import msgpack
 from ray import cloudpickle
 
-FIELDS = ("state", "problem", "pid", "data_dir", "handover", "owned", "doubted", "hints", "strays")
+FIELDS = (
+    *("state", "problem", "pid", "data_dir", "version", "suspected"),
+    *("handover", "owned", "doubted", "hints", "strays", "exact", "memory"),
+)
 BUCKETS = 128
 Bucket = list[tuple[int, list[Any]]]  # rows of a view, each with the number of its table
 

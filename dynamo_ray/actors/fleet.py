@@ -25,16 +25,23 @@ from dynamo_ray.actors.attaching import attach_ray as attach_ray
 from dynamo_ray.actors.attaching import detach_ray as detach_ray
 from dynamo_ray.actors.attaching import is_attached as is_attached
 from dynamo_ray.actors.attaching import ray_address as ray_address
+from dynamo_ray.actors.installed import installed
 from dynamo_ray.actors.lasting import restartable
 from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.charter import Charter, charter_from
+from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import default_pool, serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, UnavailableError
+from dynamo_ray.errors import (
+    BadRequestError,
+    ClusterExistsError,
+    ClusterNotFoundError,
+    UnavailableError,
+)
 from dynamo_ray.server.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
@@ -287,6 +294,18 @@ def merged(view: View, described: Iterable[Mapping[str, Any]]) -> View:
 
 def publish(cluster: str, view: View) -> None:
     send_view(list(members(cluster).values()), view)
+
+
+def check_release(machine: str, view: View) -> None:
+    """Refuse a machine whose release would misread what the cluster's nodes send to it."""
+    needed = min(map(published_level, view.nodes().values()), default=0)
+    found = placement.do_on(machine, installed, None)
+    if found.get("installed_level", needed) < needed:
+        raise BadRequestError(
+            f"machine {machine!r} has dynamo-ray {found['installed']} with feature level"
+            f" {found['installed_level']}, but the cluster uses level {needed}; install the"
+            " cluster's release there first"
+        )
 
 
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:

@@ -80,10 +80,20 @@ def _was_restarted() -> bool:
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
-def _watch_machines(cluster: str, coordinator: str) -> None:
+def _watch_machines(cluster: str, coordinator: str, server: CoordinatorServer) -> None:
     from dynamo_ray.actors.relocation import watch_machines  # avoids an import cycle
 
-    watch_machines(cluster, coordinator)
+    watch_machines(cluster, coordinator, lambda: server.view)
+
+
+def _follow_machines(
+    coordinator: str, server: CoordinatorServer, stopping: threading.Event
+) -> None:
+    from dynamo_ray.actors.following import FollowingLoop  # avoids an import cycle
+
+    loop = FollowingLoop(coordinator, server, stopping)
+    server.extra_status = loop.status
+    loop.run()
 
 
 def _watch_homes(cluster: str, coordinator: str, stopping: threading.Event) -> None:
@@ -328,10 +338,12 @@ class CoordinatorActor(MemberActor):
         if self._has_machine_label and not self._is_watching:
             self._is_watching = True
             names = self.charter.name, self.name
-            threading.Thread(target=_watch_machines, args=names, daemon=True).start()
+            threading.Thread(target=_watch_machines, args=(*names, server), daemon=True).start()
             if machine or self.founding.get("spread_dir"):
                 watch = partial(_watch_homes, *names, self._stopping)
                 threading.Thread(target=watch, daemon=True).start()
+                follow = partial(_follow_machines, self.name, server, self._stopping)
+                threading.Thread(target=follow, daemon=True).start()
         if _actor_id():
             arguments = self.charter.cluster_id, partial(self._serve_redis, server)
             threading.Thread(target=redis_setting.follow, args=arguments, daemon=True).start()

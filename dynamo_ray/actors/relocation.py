@@ -9,28 +9,35 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from ray._private.state import actors
 
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.pool import serving
 
 POLL_S = 15.0
+WATCHERS = 8
 # How long a machine must be unresponsive: enough for two probes (placement.REPROBE_S).
 SILENT_S = 75.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def watch_machines(cluster: str, me: str) -> None:
+def watch_machines(cluster: str, me: str, view: Callable[[], View] = View) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
-    Each coordinator runs this loop, and passes its own name as `me`.
+    Each coordinator runs this loop, and passes its own name as `me`. In a large pool, only the
+    first few in its current `view` ask Ray, because the answer grows with the cluster.
     """
     since: dict[str, float] = {}
     while True:
         time.sleep(POLL_S)
+        if sum(one.name < me for one in serving(view())) >= WATCHERS:
+            since = {}
+            continue
         try:
             now = time.monotonic()
             since = {one: since.get(one, now) for one in placement.replaced()}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from dynamo_ray import runtime
+from dynamo_ray.admin.following_status import FollowingStatus, following_status
 from dynamo_ray.admin.redis_status import RedisStatus, redis_status
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.crowding import crowding
@@ -18,7 +20,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.kinds import STATUS, STATUSED
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
@@ -27,6 +29,7 @@ from dynamo_ray.wire.options import Options
 
 REQUEST_S = 1.0
 PROBE_S = 0.3
+MAX_DETAILED = 32  # with more nodes, the status leaves out what coordinators know of each node
 # The state shown for a node that has run out of each resource.
 SHORTAGE_STATES = {"disk": "read-only", "memory": "full"}
 # {member: {family: rows}}, as in core/metrics/families.py.
@@ -91,6 +94,7 @@ class Status:
     redis: RedisStatus = field(default_factory=RedisStatus)
     # The numbers of partitions whose copies share a "machine", or only a "zone", without need.
     crowded: dict[str, int] = field(default_factory=dict)
+    following: FollowingStatus = field(default_factory=FollowingStatus)
 
     @property
     def placement_problems(self) -> list[str]:
@@ -114,7 +118,8 @@ class Status:
 
 async def status(session: Session, credentials: Credentials) -> Status:
     records = members_in(session.view)
-    answers = await asyncio.gather(*(_ask(record, credentials) for record in records))
+    request = (STATUS_SUMMARY,) if len(session.view.nodes()) > MAX_DETAILED else ()
+    answers = await asyncio.gather(*(_ask(record, credentials, request) for record in records))
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
     return status_from(session.placement(), known)[0]
 
@@ -130,8 +135,9 @@ def status_from(
     charter, settings = placement.charter, placement.charter.settings
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
     answers = [answer for answer in known.values() if answer]
+    suspecting = Counter(name for answer in answers for name in answer.get("suspected", {}))
     nodes = [
-        _node_status(member, known.get(member.name), answers)
+        _node_status(member, known.get(member.name), suspecting[member.name])
         for member in sorted(placement.ring.members, key=by_name)
     ]
     coordinators = []
@@ -139,6 +145,7 @@ def status_from(
         answer = known.get(record.name) or {"state": "down"}
         one = {"name": record.name, "address": f"{record.host}:{record.port}", **answer}
         one.pop("metrics", None)
+        one.pop("following", None)
         coordinators.append({**one, "state": answer.get("state", "up")})
     status = Status(
         charter.name,
@@ -153,6 +160,7 @@ def status_from(
         *_encryption([answer for answer in answers if "role" in answer]),
         redis_status(coordinators),
         {place: len(some) for place, some in crowding(placement.ring)._asdict().items() if some},
+        following_status(answers),
     )
     return status, metrics
 
@@ -163,15 +171,12 @@ def _encryption(answers: Sequence[dict[str, Any]]) -> tuple[bool, int | None]:
     return bool(connections) and all(connections), min(expiries, default=None)
 
 
-def _node_status(
-    member: Member, own: dict[str, Any] | None, answers: Sequence[dict[str, Any]]
-) -> NodeStatus:
+def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) -> NodeStatus:
     name, zone, machine = member.name, member.zone, member.machine
     if own is None:
         return NodeStatus(name, "down", zone, machine=machine)
     state = own.get("state", "up")
     if state == "up":
-        suspecting = sum(name in one.get("suspected", {}) for one in answers)
         lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
     own = _with_live_keys(own) | (
@@ -188,7 +193,9 @@ def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
     return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 
 
-async def _ask(record: MemberRecord, credentials: Credentials) -> dict[str, Any] | None:
+async def _ask(
+    record: MemberRecord, credentials: Credentials, request: Sequence[str] = ()
+) -> dict[str, Any] | None:
     began = runtime.monotonic()
     try:
         connection = await connect(
@@ -200,7 +207,7 @@ async def _ask(record: MemberRecord, credentials: Credentials) -> dict[str, Any]
         is_late = runtime.monotonic() - began > 0.9 * REQUEST_S
         return silent_status(record) if is_late and await is_listening(record) else None
     try:
-        kind, fields = await connection.request(STATUS, (), REQUEST_S)
+        kind, fields = await connection.request(STATUS, request, REQUEST_S)
         return dict(json.loads(fields[0])) if kind == STATUSED else None
     except CallError as error:  # a dead process drops the connection, a hung one does not
         return None if error.failure is Failure.LOST else silent_status(record)

@@ -28,6 +28,7 @@ from dynamo_ray.cluster.arguments import (
     wrong_type_text,
 )
 from dynamo_ray.core.membership.charter import FORMAT, Charter, CharterError, charter_from
+from dynamo_ray.core.membership.following import REPLACE_AFTER_S
 from dynamo_ray.core.membership.machines import (
     CORES,
     MACHINE,
@@ -65,6 +66,11 @@ UNDO_S = 3.0
 MIN_MEMORY = 128 * 2**20
 OFF = "off"
 ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certificates'
+MIN_REPLACE_S, MAX_REPLACE_S = 10, 30 * 86_400
+CANNOT_FOLLOW = (
+    "a cluster on one machine cannot follow Ray's machines; create it with --spread in a Ray"
+    " cluster of several machines, or omit --follow-machines"
+)
 PORTS = f'a number from 1 to 65535, or "{OFF}"'
 
 
@@ -80,6 +86,9 @@ class StartArguments:
     encrypt: str = ""
     redis_port: int | str | None = None  # a number, OFF, or None if it was not given
     spread: bool = False
+    follow_machines: float | None = (
+        None  # seconds until a replacement, 0 for off, None if not given
+    )
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""
@@ -94,6 +103,7 @@ class StartArguments:
             weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
             nodes_per_machine=self._plain_nodes_per_machine(),
             redis_port=None if self.redis_port is None else plain_port(self.redis_port) or OFF,
+            follow_machines=plain_following(self.follow_machines),
         )
 
     def _plain_nodes_per_machine(self) -> int | str | None:
@@ -148,6 +158,8 @@ class StartArguments:
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
         """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
+        if self.follow_machines and not (self.machines or self.spread):
+            raise SettingsError(CANNOT_FOLLOW)
         if self.spread and len(self.machines) < copies:
             raise SettingsError(
                 f"each key needs n={copies} copies on separate machines, but --spread found"
@@ -176,6 +188,8 @@ class StartArguments:
 
     def check(self, charter: Charter) -> None:
         """Raise SettingsError if an argument differs from what the cluster was created with."""
+        if self.follow_machines:
+            check_can_follow(charter)
         if self.spread and not any(member.machine for member in charter.members):
             raise SettingsError(
                 f"cluster {charter.name!r} was created on one machine, and this cannot be changed;"
@@ -250,6 +264,7 @@ class StoredCluster:
     encrypt: str = ""  # "" means no encryption (wire/encryption.py)
     redis_port: int | None = None
     spread: bool = False  # its machines are named by their disks, not by Ray labels
+    follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
@@ -280,6 +295,23 @@ def plain_port(given: int | str | None) -> int | None:
     if not 0 < port < 65_536:
         raise SettingsError(f"redis_port is {port}; give {PORTS}")
     return port
+
+
+def plain_following(given: object) -> float | None:
+    """Validate `follow_machines`, and return it as seconds until a replacement, or 0 for off."""
+    if given is None or isinstance(given, bool):
+        return None if given is None else REPLACE_AFTER_S * given
+    seconds = float(plain_number("follow_machines", given))
+    if seconds and not MIN_REPLACE_S <= seconds <= MAX_REPLACE_S:
+        raise SettingsError(
+            f"follow_machines is {seconds:g}; give {MIN_REPLACE_S} to {MAX_REPLACE_S:,} seconds"
+        )
+    return seconds
+
+
+def check_can_follow(charter: Charter) -> None:
+    if not any(member.machine for member in charter.members):
+        raise SettingsError(CANNOT_FOLLOW)
 
 
 def secret_with_redis(advice: str) -> SettingsError:
@@ -401,7 +433,8 @@ def save_defaults(started: StoredCluster) -> None:
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
-    return {name: getattr(cluster, name) for name in ("node_memory", "encrypt", "redis_port")}
+    names = "node_memory", "encrypt", "redis_port", "follow_machines"
+    return {name: getattr(cluster, name) for name in names}
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
@@ -410,6 +443,10 @@ def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
 
 def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
     return _keep(folder, cluster_id, redis_port=port)
+
+
+def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> bool:
+    return _keep(folder, cluster_id, follow_machines=replace_after_s)
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
@@ -628,7 +665,10 @@ def _read(path: Path, name: str = "") -> StoredCluster:
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
         port = plain_port(content.get("redis_port"))
         spread = bool(content.get("spread"))
-        return StoredCluster(path.parent, charter, known, False, memory, encrypt, port, spread)
+        follow = plain_following(content.get("follow_machines")) or 0.0
+        return StoredCluster(
+            path.parent, charter, known, False, memory, encrypt, port, spread, follow
+        )
     except DataDirectoryError:
         raise
     except (OSError, ValueError, KeyError, TypeError, CharterError) as error:

@@ -24,7 +24,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.rows import Key, bool_of, key_bytes, seconds_of
-from dynamo_ray.cluster import backups, directory
+from dynamo_ray.cluster import backups, directory, following
 from dynamo_ray.cluster import redis_port as redis
 from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
@@ -286,6 +286,7 @@ def start(
     encrypt: str | None = None,
     redis_port: int | str | None = None,
     spread: bool = False,
+    follow_machines: bool | float | None = None,
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
 
@@ -320,6 +321,10 @@ def start(
     "off". Later starts keep the last value given. With `exist_ok`, it is also applied to a cluster
     that is already running.
 
+    With `follow_machines`, the cluster adds, empties and replaces nodes as Ray's machines come and
+    go (docs/operating.md). It is True, False, or the seconds after which a lost machine is replaced
+    (300 for True). It is kept and applied like `redis_port`.
+
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
@@ -343,6 +348,7 @@ def start(
         encrypt="" if encrypt is None else encrypt,
         redis_port=redis_port,
         spread=bool_of("spread", spread),
+        follow_machines=follow_machines,
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
@@ -393,7 +399,7 @@ def _start(
         redis.check_free(arguments, host or LOOPBACK, fleet.ray_address())
     directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     stored = directory.create_or_read(folder, name, arguments)
-    stored = redis.to_start_with(stored, arguments)
+    stored = following.to_start_with(redis.to_start_with(stored, arguments), arguments)
     address = fleet.ray_address()
     profile = profiles.Profile(
         name,
@@ -431,6 +437,8 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
     arguments.check_running(name, cluster.node_memory, cluster.encrypt)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
+    if arguments.follow_machines is not None:
+        following.change(name, arguments.follow_machines)
     return cluster
 
 
@@ -607,6 +615,7 @@ def _launch(
         view = with_leave_records(view, homes, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
         redis.publish(stored)
+        following.publish(stored)
         pool_setting.set_automatic(charter.cluster_id, False)  # until the pool is complete
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
         if not names and any(member.machine for member in charter.members):

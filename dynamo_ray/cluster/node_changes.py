@@ -21,7 +21,7 @@ from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.levels import published_level
+from dynamo_ray.core.membership.following import removal_by_operator
 from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
@@ -136,6 +136,7 @@ def site_for(
     `node` is the new node's name, by default the next free one. `old` names the node that it
     replaces, if any. Raises BadRequestError if the new name is invalid or its directory exists.
     """
+    from dynamo_ray.actors.fleet import check_release
     from dynamo_ray.actors.placement import do_on
 
     placement, _, described = observe(name)
@@ -162,24 +163,9 @@ def site_for(
         zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
     if machine:
-        _check_release(machine, placement.view)
+        check_release(machine, placement.view)
     node = node_plans.name_for(node, placement, do_on(machine, names_in, folders[0]))
     return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folders[0] / node))
-
-
-def _check_release(machine: str, view: View) -> None:
-    """Refuse a machine whose release would misread what the cluster's nodes send to it."""
-    from dynamo_ray.actors.installed import installed
-    from dynamo_ray.actors.placement import do_on
-
-    needed = min(map(published_level, view.nodes().values()), default=0)
-    found = do_on(machine, installed, None)
-    if found.get("installed_level", needed) < needed:
-        raise BadRequestError(
-            f"machine {machine!r} has dynamo-ray {found['installed']} with feature level"
-            f" {found['installed_level']}, but the cluster uses level {needed}; install the"
-            " cluster's release there, and run the command again"
-        )
 
 
 def names_in(folder: Path) -> list[str]:
@@ -390,7 +376,7 @@ class NodeChanges:
         _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
         placement = observe(self.name)[0]
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
-        end = View(ends={member_of(placement.ring, name).node: b""})
+        end = removal_by_operator(member_of(placement.ring, name))
         fleet.publish(self.name, placement.learn(end).view)
         time.sleep(1.0)  # let the node redirect late requests to the new owners
         fleet.end(self.name, name)

@@ -1,7 +1,7 @@
 """Runs in which the cluster follows machines that are added, drained, lost and cut off.
 
-Besides the usual checks, exact keys may not end up blocked, and in the end each machine must have
-one node with its share.
+Besides the usual checks, no write with W copies may be lost, exact keys may not end up blocked, and
+in the end each machine must have one node with its share.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.faults import Fault
+from dynamo_ray.sim.history import OK
 from dynamo_ray.sim.plan import FAULTS, Plan, draw_plan
 from dynamo_ray.sim.ray import REPLACE_AFTER_S, SimRay
 from dynamo_ray.sim.run import Result, Run
@@ -73,6 +74,7 @@ class FollowingRun(Run):
     def calm(self) -> None:
         """Bring all machines back, wait until the cluster has followed, and recover as usual."""
         self._is_calm = True
+        lost_before = self.lost_writes()  # a replaced node may deliver some when it returns
         self.ray.heal()
         self.ray.draining.clear()
         for machine in sorted(self.ray.off):
@@ -84,6 +86,12 @@ class FollowingRun(Run):
         if lost := sorted(self.cluster.lost_votes()):
             self._violation("following", f"exact keys are blocked in partitions {lost}")
         super().calm()
+        if writes := sorted(lost_before | self.lost_writes()):
+            self._violation("following", f"the acknowledged writes {writes} were lost")
+
+    def lost_writes(self) -> set[int]:
+        safe = (one for one in self.history.writes if one.outcome == OK and one.w >= self.plan.w)
+        return {one.number for one in safe} & self.history.lost
 
     def has_followed(self) -> bool:
         return not any(self._unfinished())

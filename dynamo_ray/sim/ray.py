@@ -12,7 +12,6 @@ from typing import Any
 from dynamo_ray.core.membership.following import (
     Effect,
     Follower,
-    MatchPool,
     Publish,
     SetWeight,
     StartNode,
@@ -138,9 +137,7 @@ class SimRay:
                 self._acting.add(host.name)
                 yield self._delay(True)
                 self._perform(host, effect, seen.placement.view)
-                is_pool = isinstance(effect, MatchPool)
-                journal = follower.on_pool_matched() if is_pool else follower.renewed()
-                if not self.write(follower, journal):
+                if not self.write(follower, follower.renewed()):
                     break
 
     def _delay(self, may_stall: bool) -> float:
@@ -163,7 +160,7 @@ class SimRay:
         statuses: dict[str, Any] = {name: {"state": "down"} for name in names}
         placement = host.server.placement
         for node in self._answering(host):
-            statuses[node.name] = node.call_inside(node.last.status)
+            statuses[node.name] = node.call_inside(node.last.summary)
             placement = placement.learn(node.placement.view)
         machines = {name: one for name, one in self.machines.items() if self.reaches(name)}
         return Observation(placement, machines, {*self.draining}, statuses, REPLACE_AFTER_S)
@@ -187,9 +184,9 @@ class SimRay:
             case SetWeight(name, weight) if (node := cluster.node(name)) in answering:
                 node.weight = weight
                 node.call_inside(node.last.weigh, weight)
-            case Publish(news):
+            case Publish(news) if answering:
                 self._on_ends(news)
-                for member in (host, *answering):
+                for member in answering:
                     member.learn(news)
 
     def _on_ends(self, view: View) -> None:

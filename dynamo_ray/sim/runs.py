@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from dynamo_ray.sim.following import run_following
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
 from dynamo_ray.sim.waits import run_waiting
 
@@ -13,6 +14,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     "shared": run_shared_seed,
     "waits": run_waiting,
     "first_seen": run_first_seen_seed,
+    "following": run_following,
 }
 
 

@@ -16,7 +16,7 @@ from dynamo_ray.admin.status import REQUEST_S, is_listening, members_in, silent_
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
 from dynamo_ray.watch.reading import Owners, Reading
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
@@ -138,7 +138,7 @@ class _MemberConnection:
         if connection is None:
             return None
         try:
-            kind, fields = await connection.request(STATUS, (), REQUEST_S)
+            kind, fields = await connection.request(STATUS, (STATUS_SUMMARY,), REQUEST_S)
             if kind == STATUSED:
                 return dict(json.loads(fields[0]))
         except (CallError, ValueError, TypeError, IndexError):

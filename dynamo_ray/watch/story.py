@@ -111,6 +111,9 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
         return None
     status = reading.status
     names = ("n", "r", "w", "partitions", "durability", "encrypted")
+    # A change may be older than the history, and its time is that of another machine's clock.
+    done = [(min(at, reading.at), text) for at, text in status.following.done]
+    notes = [*notes, *((at, f"The cluster {text}") for at, text in done if at >= history.began_at)]
     events = events_in(history) + [Event(at, "note", (), said=note) for at, note in notes]
     events.sort(key=lambda event: event.at)
     return Story(

@@ -180,6 +180,8 @@ def starved_share(history: History, member: str, since: float) -> float | None:
 def _details(history: History, reading: Reading) -> Iterator[str]:
     status = reading.status
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
+    if waiting := status.following.waiting:
+        yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
     yield from _memory_advice(status)
     yield from (f"{problem}." for problem in status.placement_problems)
     copies = copies_up(history)

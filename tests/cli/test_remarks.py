@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cli import status
+from dynamo_ray.admin.following_status import following_status
 from dynamo_ray.admin.status import NodeStatus, Status, status_from
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
@@ -125,3 +126,20 @@ def test_copies_that_share_a_place_without_need_get_a_warning() -> None:
     machine, zone = [one for one in status._warnings(known, {}) if "ring commit" in one]
     assert machine.startswith("1 of 4 partitions have copies that share a machine")
     assert zone.startswith("2 of 4 partitions have copies that share a zone")
+
+
+def test_status_says_if_all_copies_share_a_machine(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "share one machine" in shown(capsys, *map(node_with, range(3)))
+    apart = (node_with(i, machine=f"m{i}") for i in range(3))
+    assert "share one machine" not in shown(capsys, *apart)
+
+
+def test_status_shows_the_latest_report_on_following(capsys: pytest.CaptureFixture[str]) -> None:
+    old = {"version": 1, "leader": "c1", "replace_after_s": 300.0, "problem": "", "age_s": 500.0}
+    old |= {"done": [], "waiting": []}
+    new = old | {"version": 2, "age_s": 1.0, "done": [[0, "added n4"]], "waiting": ["n2 stays"]}
+    following = following_status([{"following": old}, {"following": new}, {}])
+    known = Status("carts", "00", 3, 2, 2, 256, "written", [node_with(1)], [], following=following)
+    status._show_status(known, {3: 256})
+    text = capsys.readouterr().out
+    assert "gone for 300 s" in text and "added n4" in text and "n2 stays" in text

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from dynamo_ray.admin.following_status import FollowingStatus
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.watch.events import events_in
@@ -478,3 +480,13 @@ def test_pages_of_keys_count_as_reads() -> None:
         history.add(reading(1000.0 + second, *UP, metrics=metrics))
     now = story_of(history).now
     assert (now.reads, now.writes) == (10, 0)
+
+
+def test_story_says_what_following_did_and_holds_back():
+    history, last = watched(UP, UP), reading(1002.0, *UP)
+    done = [(5.0, "added node n2"), (1001.5, "added node n3")]
+    following = FollowingStatus(300.0, "c1", done, ["n4 is not replaced"])
+    history.add(replace(last, status=replace(last.status, following=following)))
+    story = story_of(history)
+    assert story and [event.text for event in story.events] == ["The cluster added node n3"]
+    assert "n4 is not replaced" in story.verdict.more

@@ -54,12 +54,7 @@ class Publish:
     view: View
 
 
-@value
-class MatchPool:
-    """Start and stop coordinators to match the ring, then call `Follower.on_pool_matched`."""
-
-
-Effect = StartNode | StopNode | SetWeight | Publish | MatchPool
+Effect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
@@ -67,6 +62,11 @@ def removal_by_operator(node: Member) -> View:
     # An end lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(ends=dict.fromkeys(ended, b""))
+
+
+def is_left_empty(machine: str, view: View) -> bool:
+    """Return whether an operator has removed a node from a machine."""
+    return _id_of(machine) in view.ends
 
 
 def _id_of(*names: str) -> NodeId:
@@ -104,9 +104,6 @@ class Follower:
         """Return the next version of the journal, with this coordinator as the leader."""
         return replace(self.journal, version=self.journal.version + 1, leader=self._me)
 
-    def on_pool_matched(self) -> Journal:
-        return replace(self.renewed(), must_match_pool=False)
-
     def needs_statuses(self, seen: Observation) -> bool:
         """Return whether there may be something to do. If not, `decide` needs no statuses."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
@@ -128,9 +125,12 @@ class Follower:
             return replace(self.renewed(), waiting=()), []
         lost = {node for node, at in self._gone_since.items() if now - at >= seen.replace_after_s}
         late = {node for node, at in self._starting_since.items() if now - at >= START_S}
+        drained = (one for one in seen.members.values() if self.journal.emptying.get(one.node))
+        taken = {one.machine for one in drained} - seen.machines.keys()
+        seen = replace(seen, draining=taken.union(seen.draining))
         this = _Round(self.renewed(), seen, lost, late, wall_s)
         this.decide(problems)
-        if 2 * len(seen.missing) > len(seen.owners) and this.journal == self.renewed():
+        if seen.is_minority and this.journal == self.renewed():
             return None, []  # this coordinator may be the one that is cut off, so let another lead
         return this.journal, this.effects
 
@@ -140,7 +140,7 @@ def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
     each = seen.placement.charter.nodes_per_machine or "1"
     nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
     for machine in interleave_zones(seen.machines.values()):
-        if seen.stays(machine.name) and _id_of(machine.name) not in seen.placement.view.ends:
+        if seen.stays(machine.name) and not is_left_empty(machine.name, seen.placement.view):
             wanted = machine.cores if each == CORES else int(each)
             yield from [machine] * (wanted - nodes[machine.name])
 
@@ -175,8 +175,6 @@ class _Round:
         self._set_weights()
         self._balance()
         self._start_nodes()
-        if self.journal.must_match_pool:  # last, because it may stop this coordinator
-            self.effects.append(MatchPool())
         self._update(waiting=tuple(dict.fromkeys([*problems, *self._waiting]))[:MAX_SENTENCES])
 
     def _update(self, **changes: Any) -> None:
@@ -194,7 +192,7 @@ class _Round:
             if new.node in seen.members:
                 kind = "node" if new.weight else "temporary node"
                 self._report(f"added {kind} {new.name} on machine {new.machine}")
-                self._update(must_balance=True, must_match_pool=True)
+                self._update(must_balance=True)
         starting = [m for m in self.journal.starting if m.name not in names and m.node not in ends]
         known = {*seen.members, *(one.node for one in starting)}
         emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
@@ -205,7 +203,7 @@ class _Round:
             else:
                 self._report(ending.text)
                 heir = ends[ending.node] or self.journal.heir
-                self._update(ending=None, heir=heir, must_balance=True, must_match_pool=True)
+                self._update(ending=None, heir=heir, must_balance=True)
         self._watch_heir()
 
     def _watch_heir(self) -> None:
@@ -214,14 +212,14 @@ class _Round:
             self._waiting.append(f"{heir.name} is copying the data of the node that it replaced")
             return
         if heir:
-            self._report(f"{heir.name} has copied the data of the node that it replaced")
+            self._report(f"restored all copies on {heir.name}")
         self._update(heir=b"")
 
     # ---- new machines
 
     def _add_nodes(self) -> None:
         weights = Counter(one.weight for one in self._seen.members.values() if one.weight)
-        why = checks.mixed_releases(self._seen)
+        why = "most nodes are down" if self._seen.is_minority else checks.mixed_releases(self._seen)
         for machine in list(_vacancies(self._seen, self.journal)):
             if why:
                 self._waiting.append(f"machine {machine.name} gets no node, because {why}")
@@ -343,8 +341,10 @@ class _Round:
             heir, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
             heir, what = new.node, f"replaced {lost.name} with {new.name} on machine {new.machine}"
-        else:
+        elif self.journal.starting:
             return "its replacement is not up yet"
+        else:
+            return "no machine has the memory for a second share; start another machine"
         text = f"{what}, as machine {lost.machine} was gone for {self._seen.replace_after_s:g} s"
         self._update(ending=Ending(lost.node, lost.name, heir, text))
         return ""
@@ -360,7 +360,9 @@ class _Round:
         coming = (one for one in self.journal.starting if seen.stays(one.machine))
         if self._expects_nodes() or any(not one.weight for one in coming):
             return None
-        names = dict.fromkeys(one.machine for one in [*spares, *seen.staying])
+        hosts = filter(seen.has_room_beside, seen.staying)
+        if not (names := dict.fromkeys(one.machine for one in [*spares, *hosts])):
+            return None
         by_cores = seen.placement.charter.nodes_per_machine == CORES
         home = machine_for_replacement(ring, lost, [seen.machines[one] for one in names], by_cores)
         spare = next((one for one in spares if one.machine == home.name), None)
@@ -400,7 +402,8 @@ class _Round:
         used = [one for one in seen.members.values() if one.weight or seen.slots[one.node]]
         away = listed(one for one in used if not seen.is_up(one))
         held = f"partitions are not moved while nodes are not up ({away})"
-        is_urgent = any(one.machine in seen.draining and not one.weight for one in seen.owners)
+        givers = filter(seen.is_up, seen.owners)
+        is_urgent = any(one.machine in seen.draining and not one.weight for one in givers)
         # Waiting also keeps a new node free to replace a missing one.
         if not is_urgent and (away or journal.heir or self._expects_nodes()):
             self._waiting += [held] if away else []

@@ -30,7 +30,7 @@ class Observation:
     machines: Mapping[str, Machine]
     """The machines that Ray has and can reach, by name."""
     draining: Collection[str]
-    """The names of the machines that Ray is about to take away."""
+    """The names of the machines that Ray is about to take away, or has taken after a drain."""
     statuses: Mapping[str, Mapping[str, Any]]
     """The status of each node that has an actor, by name. It is "down" if there was no answer."""
     replace_after_s: float
@@ -57,6 +57,17 @@ class Observation:
         """The nodes that can be given slots."""
         up = filter(self.is_up, self.members.values())
         return [one for one in up if one.weight > 0 and self.stays(one.machine)]
+
+    @property
+    def is_minority(self) -> bool:
+        """True if most owners do not answer. The observer may be cut off, with a stale view."""
+        return 2 * len(self.missing) > len(self.owners)
+
+    def has_room_beside(self, node: Member) -> bool:
+        """Return whether a node's data would still fit if it shared its memory with one more."""
+        memory = self.statuses[node.name].get("memory", {})
+        count = sum(one.machine == node.machine for one in self.members.values())
+        return not memory.get("bound") or memory["used"] * (count + 1) < memory["bound"] * count
 
     def stays(self, machine: str) -> bool:
         return machine in self.machines and machine not in self.draining
@@ -101,8 +112,8 @@ class Observation:
 
 def objection(seen: Observation, lost: Member) -> str:
     """Return the first reason not to end the node `lost`, or ""."""
-    checks = [zone_is_missing, many_are_missing, only_copy] if seen.slots[lost.node] else []
-    checks += [owners_lack_data, owners_lack_votes, owners_hear_it, no_place]
+    checks = [zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
+    checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it, no_place]
     return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)
 
 
@@ -125,8 +136,13 @@ def many_are_missing(seen: Observation, lost: Member) -> str:
 
 
 def only_copy(seen: Observation, lost: Member) -> str:
-    if seen.placement.charter.settings.w < 2:
+    w = seen.placement.charter.settings.w
+    if w == 1 and seen.slots[lost.node]:
         return "it may hold the only copy of a write, as W is 1"
+    # Any W machines that are cut off together can go on acknowledging writes, as stand-ins.
+    away = {one.machine for one in seen.members.values() if seen.state(one) == "down"}
+    if len(away.difference(seen.draining)) >= w:
+        return f"the missing machines may hold the only copies of a write, as W is {w}"
     return ""
 
 

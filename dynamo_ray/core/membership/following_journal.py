@@ -36,7 +36,6 @@ class Journal:
     heir: NodeId = b""
     """The latest replacement, until it has all data and votes."""
     must_balance: bool = False
-    must_match_pool: bool = False
     done: tuple[tuple[float, str], ...] = ()
     """The latest changes, as (Unix time, sentence)."""
     waiting: tuple[str, ...] = ()
@@ -44,8 +43,7 @@ class Journal:
 
     @property
     def has_work(self) -> bool:
-        flags = self.must_balance or self.must_match_pool
-        return bool(self.starting or self.emptying or self.ending or self.heir or flags)
+        return bool(self.starting or self.emptying or self.ending or self.heir or self.must_balance)
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -1,0 +1,159 @@
+"""The loop in which a coordinator follows Ray's machines (core/membership/following.py).
+
+Only the leader looks at machines and nodes. The others read the setting and the journal.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.actors import fleet, following_store
+from dynamo_ray.actors.fleet import NODE, ClusterInfo
+from dynamo_ray.actors.presence import Presence
+from dynamo_ray.core.membership.following import (
+    Effect,
+    Follower,
+    Publish,
+    SetWeight,
+    StartNode,
+    StopNode,
+    is_left_empty,
+)
+from dynamo_ray.core.membership.following_checks import Observation
+from dynamo_ray.core.membership.following_journal import Journal
+from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.server.coordinator import CoordinatorServer
+
+POLL_S, BUSY_POLL_S, MAX_POLL_S = 5.0, 1.0, 30.0
+CPU_SHARE = 0.05  # rounds compete with the coordinator's requests, so costly ones come less often
+_log = logging.getLogger("dynamo_ray.following")
+
+
+class FollowingLoop:
+    def __init__(self, me: str, server: CoordinatorServer, stopping: threading.Event) -> None:
+        self._server, self._stopping = server, stopping
+        self._cluster, self._cluster_id = server.charter.name, server.charter.cluster_id
+        self._follower, self._presence = Follower(me), Presence()
+        self._info: ClusterInfo | None = None
+        self._replace_after_s = 0.0
+        self._switched_on_at = 0.0
+        self._problem = ""
+        self._failures: list[str] = []
+
+    def status(self) -> dict[str, Any]:
+        """Return this loop's part of the coordinator's status. Any thread may call this."""
+        if not self._replace_after_s:
+            return {"following": {}}
+        journal, since = (
+            self._follower.journal,
+            max(self._follower.changed_at, self._switched_on_at),
+        )
+        report = {name: getattr(journal, name) for name in ("version", "leader", "done", "waiting")}
+        report |= {"replace_after_s": self._replace_after_s, "problem": self._problem}
+        return {"following": report | {"age_s": round(time.monotonic() - since, 1)}}
+
+    def run(self) -> None:
+        """Run rounds until the coordinator is stopping."""
+        pause_s = BUSY_POLL_S
+        while not self._stopping.wait(pause_s):
+            began, has_acted, problem = time.thread_time(), False, ""
+            try:
+                has_acted = self.run_round()
+            except Exception as error:  # Ray's head node may be down
+                problem = f"Ray's machines cannot be checked ({error})"
+            if problem and problem != self._problem:
+                _log.warning("%s", problem)
+            self._problem = problem
+            rest_s = min(MAX_POLL_S, (time.thread_time() - began) / CPU_SHARE)
+            pause_s = max(rest_s, BUSY_POLL_S if has_acted else POLL_S)
+
+    def run_round(self) -> bool:
+        """Run one round, and return whether it has changed the cluster."""
+        if not self._leads():
+            return False
+        follower, before = self._follower, self._follower.journal
+        seen = self._observe()
+        journal, effects = follower.decide(seen, time.monotonic(), time.time(), self._failures)
+        if journal is None or not self._write(journal):
+            return False
+        news = [text for at, text in journal.done if (at, text) not in before.done]
+        for text in (*news, *(one for one in journal.waiting if one not in before.waiting)):
+            _log.warning("%s", text)
+        self._failures = []
+        for effect in effects:
+            try:
+                self._perform(effect, seen)
+            except DynamoError as error:
+                self._failures.append(str(error))
+            if not self._write(follower.renewed()):
+                break
+        return len(effects) > len(self._failures)
+
+    def _leads(self) -> bool:
+        follower = self._follower
+        if not self._replace_after_s:
+            self._switched_on_at = time.monotonic()
+        self._replace_after_s = following_store.read_setting(self._cluster_id) or 0.0
+        if not self._replace_after_s:
+            return False
+        follower.on_journal(following_store.read_journal(self._cluster_id), time.monotonic())
+        pool = [one.name for one in serving(self._server.view)]
+        if not follower.leads and follower.may_take_over(time.monotonic(), pool):
+            self._write(follower.renewed())
+        return follower.leads
+
+    def _write(self, journal: Journal) -> bool:
+        if self._stopping.is_set() or not following_store.write_journal(self._cluster_id, journal):
+            return False
+        self._follower.on_journal(journal, time.monotonic())
+        return True
+
+    def _observe(self) -> Observation:
+        info = self._info = self._info or fleet.locate(self._cluster)
+        placement, suspected = self._server.placement, self._server.detector.suspected
+        members, heard = placement.ring.members, placement.view.nodes().keys() - suspected
+        used = {one.machine for one in members}
+        answering = {one.machine for one in members if one.node in heard}
+
+        def is_in_doubt(machine: str) -> bool:
+            matters = machine in used or not is_left_empty(machine, placement.view)
+            return matters and machine not in answering
+
+        machines, draining = self._presence.look(info, members, is_in_doubt)
+        seen = Observation(placement, machines, draining, {}, self._replace_after_s)
+        if not self._follower.needs_statuses(seen):
+            return seen
+        # Calls to an actor that waits for its machine would pile up.
+        nodes = [*members, *self._follower.journal.starting]
+        gone = {one.name for one in nodes if one.machine not in machines and one.node not in heard}
+        actors = fleet.members(self._cluster, NODE)
+        asked = {name: actor for name, actor in actors.items() if name not in gone}
+        statuses = {name: {"state": "down"} for name in actors}
+        statuses |= fleet.brief(asked, placement.view, fleet.POLL_S)
+        placement = placement.learn(fleet.merged(placement.view, statuses.values()))
+        return replace(seen, placement=placement, statuses=statuses)
+
+    def _perform(self, effect: Effect, seen: Observation) -> None:
+        cluster, statuses = self._cluster, seen.statuses
+        match effect:
+            case StartNode(new):
+                fleet.check_release(new.machine, seen.placement.view)
+                folders = [Path(one["data_dir"]) for one in statuses.values() if "data_dir" in one]
+                info = replace(fleet.locate(cluster), view=seen.placement.view)
+                if folders and not self._stopping.is_set():
+                    fleet.create_node(info, new, str(folders[0].with_name(new.name)))
+            case StopNode(name) if statuses[name]["state"] == "down":
+                fleet.remove(cluster, NODE, [name])
+            case StopNode(name):
+                fleet.end(cluster, name)
+            case SetWeight(name, weight):
+                fleet.set_weight(cluster, name, weight)
+            case Publish(view):
+                up = [name for name, one in statuses.items() if one["state"] in fleet.SERVING]
+                fleet.send_view([fleet.find(cluster, NODE, name) for name in up], view)

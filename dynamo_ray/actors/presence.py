@@ -1,0 +1,106 @@
+"""Finds out which machines Ray has, which of them it drains, and which it cannot reach.
+
+With the settings of cluster.yaml, Ray lists a silent machine as alive for 15 minutes. So a task on
+Ray's head tries to connect to each machine that is in doubt.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from math import inf
+from typing import Any
+
+import ray
+from ray._private.state import state
+
+from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors.fleet import NODE, ClusterInfo
+from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, TASK_S
+from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+
+REPROBE_S = 15.0
+RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by id
+
+
+class Presence:
+    """Remembers the machine of each Ray node, so that a cluster without changes runs no tasks."""
+
+    def __init__(self) -> None:
+        self._machines: dict[str, Machine] = {}
+        self._answers: dict[str, bool] = {}
+        self._probed_at = -inf
+
+    def look(
+        self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
+    ) -> tuple[dict[str, Machine], set[str]]:
+        """Return the machines that Ray reaches by name, and the names of those that it drains."""
+        nodes = ray.nodes()  # type: ignore[no-untyped-call]
+        alive = {node["NodeID"]: node for node in nodes if node["Alive"]}
+        draining = {*state.get_draining_nodes()}
+        known = self._identify(info, members, alive, draining)
+        silent = self._silent(alive, [one for one in known if is_in_doubt(known[one].name)])
+        present = {one: machine for one, machine in known.items() if one not in silent}
+        machines = {machine.name: machine for machine in present.values()}
+        staying = {machine.name for one, machine in present.items() if one not in draining}
+        return machines, machines.keys() - staying
+
+    def _identify(
+        self, info: ClusterInfo, members: Sequence[Member], alive: RayNodes, draining: set[str]
+    ) -> dict[str, Machine]:
+        new = (alive[one] for one in alive.keys() - self._machines.keys() - draining)
+        if not self._machines or any(_may_hold_data(node, info) for node in new):
+            self._machines |= {one: m for m in fleet.machines(info) for one in m.ray_nodes}
+        self._machines = {one: m for one, m in self._machines.items() if one in alive}
+        known, names = dict(self._machines), {machine.name for machine in self._machines.values()}
+        # A Ray node that is draining, or cut off from this process only, has answered no probe.
+        for member in (one for one in members if one.machine not in names):
+            ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
+            if info.spread_dir:
+                with suppress(ClusterNotFoundError):
+                    ids = placement.ray_nodes_of(fleet.find(info.charter.name, NODE, member.name))
+            known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
+        return known
+
+    def _silent(self, alive: RayNodes, ids: Sequence[str]) -> set[str]:
+        if {*ids} != {*self._answers} or time.monotonic() - self._probed_at > REPROBE_S:
+            self._answers = probe_from_head(alive, ids) if ids else {}
+            self._probed_at = time.monotonic()
+        return {one for one in ids if not self._answers[one]}
+
+
+def _may_hold_data(node: Mapping[str, Any], info: ClusterInfo) -> bool:
+    return HEAD not in node["Resources"] if info.spread_dir else MACHINE in node["Labels"]
+
+
+def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
+    """Return whether Ray's head can connect to each Ray node. Raises UnavailableError."""
+
+    # Nested functions are pickled by value, so the head needs no particular release.
+    def answers(address: tuple[str, int]) -> bool:
+        try:
+            socket.create_connection(address, CONNECT_S).close()
+        except OSError:
+            return False
+        return True
+
+    def probe(addresses: list[tuple[str, int]]) -> list[bool]:
+        with ThreadPoolExecutor(CONCURRENCY) as threads:
+            return list(threads.map(answers, addresses))
+
+    if heads := ",".join(one for one, node in alive.items() if HEAD in node["Resources"]):
+        where = {NODE_ID: f"in({heads})"}
+        task = ray.remote(probe).options(num_cpus=0, memory=1, max_retries=0, label_selector=where)
+        call = task.remote(
+            [(alive[i]["NodeManagerAddress"], alive[i]["NodeManagerPort"]) for i in ids]
+        )
+        with suppress(ray.exceptions.RayError, TimeoutError):
+            found = ray.get(call, timeout=TASK_S)
+            return dict(zip(ids, found, strict=True))
+        ray.cancel(call, force=True)
+    raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")

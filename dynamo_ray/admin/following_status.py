@@ -1,0 +1,38 @@
+"""The status of following Ray's machines, combined from the coordinators' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+STALE_S = 120.0  # twice the time after which another coordinator takes over
+STALE = "Ray's machines are not being checked, so no node is added or replaced; check Ray's head"
+
+
+@dataclass(frozen=True, slots=True)
+class FollowingStatus:
+    """Whether a cluster follows Ray's machines, and what it has done or is waiting for.
+
+    `replace_after_s` is 0 if following is off. `done` holds the latest changes as (Unix time,
+    sentence), and `waiting` a sentence for each change that is under way or held back.
+    """
+
+    replace_after_s: float = 0.0
+    leader: str = ""
+    done: list[tuple[float, str]] = field(default_factory=list)
+    waiting: list[str] = field(default_factory=list)
+
+
+def following_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingStatus:
+    reports = [one["following"] for one in coordinators if one.get("following")]
+    if not reports:
+        return FollowingStatus()
+    latest = max(reports, key=lambda one: (one["version"], one["problem"], one["age_s"]))
+    problem = latest["problem"] or (STALE if latest["age_s"] > STALE_S else "")
+    return FollowingStatus(
+        latest["replace_after_s"],
+        latest["leader"],
+        [(at, text) for at, text in latest["done"]],
+        [problem] if problem else list(latest["waiting"]),
+    )

@@ -1,0 +1,212 @@
+"""Tests that a simulated cluster follows its machines, and that each safeguard is needed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.membership import following_checks as checks
+from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.following import _Round
+from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.sim.following import FollowingRun, run_following
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.ray import REPLACE_AFTER_S
+
+PLAN = Plan(
+    follows=True,
+    nodes=4,
+    coordinators=3,
+    partitions=8,
+    keys=6,
+    odd_quorums=0.0,
+    styles=("mixed",) * 6,
+    exact_clients=1,
+    exact_keys=3,
+    operations=20,
+    think_us=400_000,
+    heartbeat_s=0.2,
+    tick_s=0.2,
+)
+LONG_S = 3 * REPLACE_AFTER_S
+
+
+@contextmanager
+def started(seed: int = 1, **changes: Any) -> Iterator[FollowingRun]:
+    with FollowingRun(seed, replace(PLAN, **changes), ()) as run:
+        run.begin()
+        run.world.run(0.5)
+        yield run
+
+
+def replaced(run: FollowingRun) -> list[str]:
+    return [run.cluster.directory[node].name for node, heir in run.ray.ends.items() if heir]
+
+
+def follow_under_load(run: FollowingRun) -> None:
+    """Check that every key gets its copies while machines are away, then run the checkers."""
+    run.work()
+    assert run.cluster.run(30, run.has_followed), run.ray.journal
+    assert not any(crowding(placed(run.cluster.charter, run.cluster.view()).ring))
+    written = {one.key for one in run.history.writes if one.outcome == "ok"}
+    assert written
+    for key in written:
+        owners = [run.cluster.node(name) for name in run.cluster.owners(key)]
+        assert all(key in one.replica.maps[partition_of(key, PLAN.partitions)] for one in owners)
+    run.calm()
+    result = run.result()
+    assert result.ok, result.report()
+
+
+@pytest.mark.timeout(0)
+def test_every_seed_follows_its_machines(seeds):
+    results = [run_following(seed) for seed in range(max(1, len(seeds) // 100))]
+    assert [result.report() for result in results if not result.ok] == []
+
+
+def test_new_machines_get_their_share():
+    with started(nodes=3, operations=5) as run:
+        run.ray.add("")
+        run.ray.add("")
+        follow_under_load(run)
+        assert all(node.replica.owned for node in run.cluster.nodes[3:])
+
+
+def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
+    with started(nodes=3, zones=3) as run:
+        run.after(1, lambda: run.ray.power_off("m3"))
+        run.after(2, lambda: run.ray.add("z2"))
+        follow_under_load(run)
+        assert run.ray.ends == {run.cluster.node("n3").id: run.cluster.node("n4").id}
+
+
+def test_leaders_machine_is_cut_off_replaced_without_a_spare_and_returns():
+    with started() as run:
+        assert run.ray.journal.leader == "c1"
+        run.after(1, lambda: run.ray.split(["m1"]))
+        follow_under_load(run)
+        assert replaced(run) == ["n1"]
+
+
+def test_draining_machine_is_emptied_and_not_replaced():
+    with started(operations=10) as run:
+        run.after(1, lambda: run.ray.draining.add("m4"))
+        follow_under_load(run)
+        assert run.ray.ends == {run.cluster.node("n4").id: b""}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_leaders_that_stall_halfway_replace_a_node_once(seed):
+    with started(seed) as run:
+        run.ray.stall_share = 0.5
+        run.ray.split(["m4"])
+        run.after(20, lambda: setattr(run.ray, "stall_share", 0.0))
+        follow_under_load(run)
+        assert replaced(run) == ["n4"]
+
+
+# ---- guards: situations in which one safeguard alone prevents a replacement
+
+
+def off(*machines: str, new: str | None = None) -> Callable[[FollowingRun], None]:
+    def act(run: FollowingRun) -> None:
+        for machine in machines:
+            run.ray.power_off(machine)
+        if new is not None:
+            run.ray.add(new)
+
+    return act
+
+
+def hidden_from_nodes(run: FollowingRun) -> None:
+    run.ray.split(["m4"], from_head=False)
+
+
+def hidden_from_ray_and_coordinators(run: FollowingRun) -> None:
+    run.ray.off.add("m4")
+    answering = run.ray._answering
+    run.ray._answering = lambda host: [n for n in answering(host) if n.name != "n4"]  # type: ignore[method-assign]
+
+
+def reboot_after_a_long_crash(run: FollowingRun) -> None:
+    run.cluster.node("n4").stop()
+    run.world.run(1.5 * REPLACE_AFTER_S)
+    run.ray.power_off("m4")
+    run.after(0.8 * REPLACE_AFTER_S, lambda: run.ray.power_on("m4"))
+
+
+def owners_off(*slots: int) -> Callable[[FollowingRun], None]:
+    def act(run: FollowingRun) -> None:
+        for slot in slots:
+            owner = run.cluster.directory[run.cluster.charter.ring().slots[slot]]
+            run.ray.power_off(owner.member.machine)
+
+    return act
+
+
+def is_down(seen: checks.Observation, node: Any) -> bool:
+    return seen.state(node) == "down"
+
+
+GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[FollowingRun], None], str]] = {
+    "is_gone": (checks.Observation, {}, hidden_from_nodes, ""),
+    "_too_early": (_Round, {}, reboot_after_a_long_crash, ""),
+    "owners_hear_it": (checks, {}, hidden_from_ray_and_coordinators, "have not missed it"),
+    "zone_is_missing": (checks, {"zones": 4}, off("m4"), "all of zone z3 is missing"),
+    "many_are_missing": (checks, {"nodes": 6, "partitions": 2, "w": 3}, owners_off(0, 3), "2 of 6"),
+    "only_copy": (checks, {"n": 1, "r": 1, "w": 1}, off("m4"), "only copy"),
+    "owners_lack_data": (checks, {"nodes": 8, "w": 3}, owners_off(0, 1), "other owners are not up"),
+    "no_place": (checks, {"nodes": 3}, off("m3"), "start another machine"),
+    "mixed_releases": (checks, {"release": LATEST - 1}, off("m4"), "different releases"),
+}
+
+
+@pytest.mark.parametrize("is_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("guard", GUARDS)
+def test_node_is_wrongly_replaced_only_without_the_guard(guard, is_removed, monkeypatch):
+    owner, changes, fault, reason = GUARDS[guard]
+    if is_removed:
+        monkeypatch.setattr(owner, guard, is_down if guard == "is_gone" else lambda *_: "")
+        monkeypatch.setattr("dynamo_ray.sim.ray.Follower.needs_statuses", lambda *_: True)
+    with started(**changes) as run:
+        fault(run)
+        assert run.cluster.run(LONG_S, lambda: bool(replaced(run))) == is_removed, run.ray.journal
+        assert is_removed or reason in " ".join(run.ray.journal.waiting)
+
+
+@pytest.mark.slow
+def test_replacing_two_owners_of_a_partition_blocks_its_exact_keys(monkeypatch):
+    monkeypatch.setattr(checks, "owners_lack_data", lambda *_: "")
+    monkeypatch.setattr(checks, "owners_lack_votes", lambda *_: "")
+    monkeypatch.setattr(
+        _Round, "_other_change", lambda self, _: "busy" if self.journal.ending else ""
+    )
+    monkeypatch.setattr("dynamo_ray.sim.following.SETTLE_S", 5.0)
+    with started(nodes=8, w=3) as run:
+        run.after(1, lambda: owners_off(0, 1)(run))
+        run.work()
+        run.calm()
+        assert "exact keys are blocked" in run.result().report()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_writes_on_two_machines_that_are_cut_off_survive_only_with_the_guard(
+    is_removed, monkeypatch
+):
+    if is_removed:
+        monkeypatch.setattr(checks, "only_copy", lambda *_: "")
+    with started(nodes=9, partitions=3, strict_share=0.0, operations=40, exact_clients=0) as run:
+        ring, first = run.cluster.charter.ring(), run.cluster.node("n1").id
+        sharing = next(ring.owners(one) for one in range(3) if first in ring.owners(one))
+        other = next(one.machine for one in ring.members[::-1] if one.node not in sharing)
+        run.ray.split(["m1", other])
+        run.work()
+        assert bool(run.lost_writes()) == is_removed
