@@ -25,6 +25,7 @@ def test_status_of_healthy_cluster_exits_0_with_line_per_node(dr: Command, carts
     text = done.out.decode()
     assert "N=3 R=2 W=2" in text and "HEALTHY" in text
     lines = [line for line in text.splitlines()[2:] if "without the fast path" not in line]
+    assert "share one machine" in lines.pop()
     first = [line.split()[0] for line in lines]
     assert first[:5] == ["n1", "n2", "n3", "n4", "n5"]
     assert set(first[5:]) <= {"c1", "c2"} and first[5:]
