@@ -212,14 +212,14 @@ def _show_givers(left: int, giving: list[dict[str, Any]]) -> None:
 
 
 class _Bar(render.Progress):
-    _total = 0
+    _copies = 0
 
     def moved(self, left: int, size: int) -> None:
-        self._total = max(self._total, left)
-        if self._total:
+        self._copies = max(self._copies, left)
+        if self._copies:
             sent = f", {render.size(size)} sent" if size else ""
-            text = f"{self._total - left:,} of {self._total:,} copies{sent}"
-            self.at(1 - left / self._total, text)
+            text = f"{self._copies - left:,} of {self._copies:,} copies{sent}"
+            self.at(1 - left / self._copies, text)
 
 
 @contextmanager

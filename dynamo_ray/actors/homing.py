@@ -41,8 +41,11 @@ class Repair(NamedTuple):
 def watch(cluster: str, me: str, stopping: threading.Event) -> None:
     """Poll for members that are not on their machines, until the coordinator `me` is stopping."""
     since: dict[str, float] = {}
-    while not stopping.wait(POLL_S):
+    earlier = 0
+    # Later coordinators rarely have to act, and poll less, so that a large pool spares Ray's head.
+    while not stopping.wait(POLL_S * max(1, earlier / 4)):
         try:
+            earlier = sum(name < me for name in fleet.member_names(cluster, COORDINATOR))
             repairs, now = needed(cluster, me), time.monotonic()
             since = {one.member: since.get(one.member, now) for one in repairs}
             for one in repairs:

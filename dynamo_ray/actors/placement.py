@@ -48,6 +48,7 @@ NODE_ID = "ray.io/node-id"
 HEAD = "node:__internal_head__"
 FALLBACKS = 8
 TASK_S = 20.0
+INSPECT_S = 60.0  # an ordinary Ray cluster may be so busy that a worker is slow to start
 CONNECT_S = 3.0
 REPROBE_S = 60.0
 CONCURRENCY = 64
@@ -150,10 +151,11 @@ def _inspected(folder: str) -> list[RayNode]:
 def _inspect(folder: str, ids: Sequence[str], give_name: bool = False) -> dict[str, Disk]:
     arguments = Path(folder), give_name
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(*arguments) for one in ids}
-    answers = replies(calls, TASK_S)
+    answers = replies(calls, INSPECT_S)
     for one in calls.keys() - answers.keys():
         ray.cancel(calls[one], force=True)
-        answers[one] = Disk(problem="it runs no Ray task; check that dynamo-ray is installed there")
+        why = "a Ray task failed or timed out there; check its load, and that it has dynamo-ray"
+        answers[one] = Disk(problem=why)
     now = time.monotonic()
     _disks.setdefault(folder, {}).update({one: (now, disk) for one, disk in answers.items()})
     return answers

@@ -47,7 +47,7 @@ def expect(carts: Machines, hosts: dict[int, Host]) -> None:
         try:
             seen.append(places(carts))
         except ValueError as error:  # no member answers yet
-            seen.append(error)
+            seen.append(str(error))
         return seen[-1] == wanted
 
     try:
@@ -99,7 +99,7 @@ def test_coordinator_comes_and_goes_with_its_node_unless_their_number_is_fixed(
     carts: Machines,
 ) -> None:
     join(carts, carts.others["m4"])
-    store(carts, "node add --yes")
+    store(carts, "node add --weight 0.05 --yes")
     assert places(carts)["c4"] == places(carts)["n4"] == carts.others["m4"].address
     store(carts, "node remove n4 --yes")
     assert "c4" not in places(carts)
