@@ -33,7 +33,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 class Repair(NamedTuple):
     member: str
-    run: Callable[[], None]
+    run: Callable[[], object]
     # How long the repair must have been needed. A command may be about to do the same.
     after_s: float = POLL_S / 2
 

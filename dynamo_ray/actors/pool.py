@@ -53,19 +53,21 @@ def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
     return scaling_to(tuple(wanted), {name: one["state"] for name, one in described.items()})
 
 
-def reconcile(cluster: str) -> None:
+def reconcile(cluster: str) -> ClusterInfo | None:
     """Start and stop coordinators until each node has one, unless the pool's size is fixed.
 
-    It is safe to interrupt and to repeat. Raises UnavailableError if a coordinator cannot start.
+    Returns the cluster with its new view, or None for a fixed pool. It is safe to interrupt and to
+    repeat. Raises UnavailableError if a coordinator cannot start.
     """
     if not pool_setting.is_automatic(fleet.locate(cluster).charter.cluster_id):
-        return
+        return None
     info, _ = fleet.survey(cluster)
     change = plan(info, [*fleet.default_homes(info)])
     change = replace(change, ends=tuple(one for one in change.ends if one != TEMP_COORDINATOR))
     if change.starts or change.ends or {one.name for one in serving(info.view)} - {*change.wanted}:
         with suppress(ClusterExistsError):  # another process is doing the same
-            scale(info, change, "")
+            return scale(info, change, "")
+    return info
 
 
 def move(info: ClusterInfo, name: str, home: str) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import profiles
 from dynamo_ray.client.rows import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, upgrading
 from dynamo_ray.cluster.arguments import plain_number, short_repr
@@ -211,7 +212,8 @@ def _adjust_pool(name: str) -> None:
     from dynamo_ray.actors import pool
 
     try:
-        pool.reconcile(name)
+        if info := pool.reconcile(name):
+            profiles.save_addresses(name, info.charter.cluster_id, info.addresses)
     except UnavailableError as error:  # the other coordinators serve, so the change can go on
         _warn(f"a coordinator did not start ({error}); the cluster keeps trying")
 

@@ -291,3 +291,13 @@ def test_ring_transfers_exits_9_while_replicas_are_moving(dr: Command, fragile: 
     assert done.code == 9 and b"copies of partitions still to move: 1" in done.out
     fragile.run(cluster.start_node("n5"))
     assert dr("ring", "transfers", "--watch").code == 0
+
+
+def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(changes.render, "LINE_EVERY_S", 0)
+    monkeypatch.setattr(changes.render, "log", lines.append)
+    bar = changes._Bar("moving", 1.0)
+    for left in (0, 768, 192):
+        bar.moved(left, 0)
+    assert [line.split()[1] for line in lines] == ["0%", "75%"]
