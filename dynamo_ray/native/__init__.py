@@ -20,7 +20,7 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
-from dynamo_ray.core.replica.forest import COST_PER_SLICE, DirtyKeys, Hasher
+from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native.sources import checksum_of
 
@@ -193,7 +193,7 @@ class CompiledHasher(Hasher):
         estimated CPU cost of the scan).
         """
         found = self._compiled.find_stale(keys, start, start + self.slice_keys, stale)
-        return found, COST_PER_SLICE + len(found) // 10
+        return found, self.scan_cost(len(keys) - start) + len(found) // 10
 
     def entries(
         self, states: dict[bytes, bytes], keys: list[bytes], start: int

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import groupby, pairwise
 from typing import Any
 
@@ -167,7 +168,7 @@ def questions_of(giver: World, others: int, asks: bool) -> dict[bool, list[int]]
         sent[bool(giver.nodes[A].handover.closed)].append(giver.now_ms)
         giver.now_ms += 100
 
-    giver.nodes[A].handover._givers += others
+    giver.nodes[A].handover._givers = 1 + others
     giver.on_sent = busy
     while not giver.published:
         if asks:
@@ -199,7 +200,7 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
             sent.append(at.now_ms)
             at.now_ms += 5
 
-    at.nodes[A].handover._givers += 4
+    at.nodes[A].handover._givers = 5
     at.on_sent = busy
     while not at.published:
         at.ask(A, Fetch([b"k0000"], [0]))
@@ -214,10 +215,49 @@ def test_transfer_does_not_pause_without_clients_or_other_givers(others: int, as
     assert spans(questions_of(at, others, asks)[False]) < 100 + 2 * TICK_MS
 
 
-def test_handover_counts_the_nodes_that_give_slots() -> None:
-    each = Ring(3, 1, MEMBERS, (A, A, B))
-    at = World(each, {}, transfer_requests={slot: transfer_request(C) for slot in range(3)})
-    assert at.nodes[A].handover._givers == at.nodes[D].handover._givers == 2
+@pytest.mark.parametrize(
+    ("machines", "receivers", "down", "duty_cycle"),
+    [
+        ("abcd", (C, C, C, C), (), 1 / 2),
+        ("abcd", (C, C, D, D), (), 1),
+        ("abcd", (C, D, C, D), (), 1),
+        ("abcd", (C, C, C, D), (), 2 / 3),
+        ("abcd", (C, C, A, A), (), 1 / 2),
+        ("abcd", (C, D, C, D), (D,), 1 / 2),
+        ("abcd", (C, C, C, C), (B,), 1),
+        ("abcd", (C, C, C, C), (C,), 1),
+        ("abcc", (C, C, D, D), (), 1 / 2),
+        ("aacd", (C, C, D, D), (), 1 / 2),
+        (("",) * 4, (C, C, D, D), (), 1 / 2),
+    ],
+)
+def test_givers_share_the_time_of_each_machine_that_they_use(
+    machines: str, receivers: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
+) -> None:
+    members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
+    requests = dict(enumerate(map(transfer_request, receivers)))
+    at = World(Ring(4, 1, MEMBERS, (A, A, B, B)), {}, transfer_requests=requests)
+    handover, placement = at.nodes[A].handover, at.placements[A]
+    handover.on_tick(0, frozenset())
+    handover.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
+    handover.on_tick(TICK_MS, frozenset())
+    handover.on_tick(2 * TICK_MS, frozenset(down))
+    assert handover._limiter._share == pytest.approx(duty_cycle)
+
+
+def test_giver_alternates_between_its_receivers() -> None:
+    """Otherwise all givers might begin with the same receiver, each at its full speed."""
+    requests = {slot: transfer_request(B if slot < 32 else C) for slot in range(64)}
+    at = World(Ring(64, 1, MEMBERS, (A,) * 64), {}, transfer_requests=requests)
+    at.run()
+    assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
+
+
+def test_ring_of_many_partitions_publishes_more_slots_together() -> None:
+    requests = {slot: transfer_request(B) for slot in range(50)}
+    at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
+    at.run(10)
+    assert [len(slots) for _, slots in at.published] == [32, 18]
 
 
 def test_partition_written_faster_than_sent_moves_without_pauses(

@@ -11,7 +11,7 @@ promised for every key of the partition. See the rule fsynced-votes in docs/arch
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
@@ -95,16 +95,17 @@ class Acceptor:
         if self._placed is not None and self._placed[0] is slots and self._placed[1] is ring:
             return []
         self._placed = slots, ring
-        self._slots = dict(self._owned(placement))
-        self.voting.clear()
-        self.without_votes.clear()
+        before, self._slots = self._slots, dict(self._owned(placement))
         self.spare.clear()
-        self.cutoffs.clear()
-        for partition in self._slots:
+        for partition in before.keys() - self._slots.keys():
+            self.voting.pop(partition, None)
+            self.without_votes.discard(partition)
+            self.cutoffs.pop(partition, None)
+        for partition, _ in self._slots.items() - before.items():
             self._update_votes(partition)
         kept: list[Row] = []
-        for partition, stored in enumerate(self.registers.maps):
-            if META_KEY not in stored:
+        for partition, stored in compress(enumerate(self.registers.maps), self.registers.maps):
+            if partition in self.voting or META_KEY not in stored:
                 continue
             memory, owned = self.memory(partition), self._slots.get(partition)
             if owned is not None:
@@ -131,11 +132,11 @@ class Acceptor:
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
         """Yield (partition, (slot, generation)) for each slot that this node owns."""
-        for slot, owner in enumerate(placement.ring.slots):
-            published = placement.view.slots.get(slot, Slot(0, placement.founded.slots[slot]))
+        for slot in placement.ring.slots_of(self._me):
+            published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
             # has the previous owner's generation.
-            if owner == published.owner == self._me:
+            if published.owner == self._me:
                 yield slot // self._copies, (slot, published.generation)
 
     def begin_founding(self) -> None:

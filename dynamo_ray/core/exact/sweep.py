@@ -91,8 +91,8 @@ class ExactSweeper:
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
         self._ranks.clear()
-        for partition in range(ring.partitions):
-            if self._me in ring.owners(partition) and self._me not in before.owners(partition):
+        for slot in ring.slots_of(self._me):
+            if self._me not in before.owners(partition := slot // ring.copies):
                 self._unseen.add(partition)
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:

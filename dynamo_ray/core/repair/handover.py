@@ -28,8 +28,9 @@ from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import Entrust
-from dynamo_ray.core.messages.messages import Effect, Send, Wake
+from dynamo_ray.core.messages.messages import Effect, Merge, Send, Wake
 from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.rounds import ComparisonTask
@@ -220,6 +221,8 @@ class SlotTransfer:
 
 MAX_BATCH_SLOTS = 16
 """The maximum number of slots whose moves are completed in one batch."""
+MAX_BATCH_SMALL_SLOTS = 32
+"""The same in a ring of 1,024 partitions or more, whose slots hold less data."""
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
@@ -248,10 +251,12 @@ class Handover:
         self._replica = replica
         self._copies = settings.n
         self._page_bytes = limits.batch_bytes
+        self._batch_slots = MAX_BATCH_SLOTS if settings.partitions < 1024 else MAX_BATCH_SMALL_SLOTS
         self._limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
         self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
-        self._givers = 1
+        self._placement: Placement | None = None
+        self._givers: float | None = None  # None if they must be counted again
         self._taken_back: dict[int, Slot] = {}
         self._inheriting = SlotTakeover(replica.node)
         self._release = Release(replica)
@@ -284,8 +289,9 @@ class Handover:
 
     def on_placement(self, placement: Placement) -> None:
         me = self._replica.node
-        self._transfer_requests = placement.requested(me)
-        self._givers = len({placement.ring.slots[slot] for slot in placement.under_way}) or 1
+        requested = placement.requested(me)
+        self._transfer_requests = {slot: requested[slot] for slot in in_sending_order(requested)}
+        self._placement, self._givers = placement, None
         self._taken_back = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
         self._release.on_placement(placement)
@@ -306,8 +312,10 @@ class Handover:
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
+        if unreachable != self._unreachable:
+            self._givers = None
         self._now_ms, self._unreachable = now_ms, unreachable
-        self._limiter.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
+        self._limiter.on_tick(now_ms, 1.0 if is_quiet else self._duty_cycle())
         if self.is_idle:
             return []
         out: list[Out] = [*self._inheriting.exchanges_due(unreachable)]
@@ -319,6 +327,11 @@ class Handover:
                 out += transfer.advance(now_ms)
         return out + self._advance()
 
+    def _duty_cycle(self) -> float:
+        if self._givers is None and self._placement is not None and self._transfer_requests:
+            self._givers = competing_givers(self._placement, self._replica.node, self._unreachable)
+        return TRANSFER_SHARE / (self._givers or 1)
+
     def on_wake(self, now_ms: int) -> list[Out]:
         self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
         self._limiter.on_tick(self._now_ms)
@@ -329,19 +342,26 @@ class Handover:
         return out + self._advance()
 
     def has_sent(self, request: Any) -> bool:
-        transfers = self._transfers.values()
-        return self._release.has_sent(request) or any(one.has_sent(request) for one in transfers)
+        return self._release.has_sent(request) or self._sender(request) is not None
+
+    def _sender(self, request: Any) -> SlotTransfer | None:
+        # Most requests are for the slot that is being copied, which is the latest.
+        latest_first = reversed(self._transfers.values())
+        return next((one for one in latest_first if one.has_sent(request)), None)
 
     def on_peer(self, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
         self._now_ms = max(self._now_ms, now_ms)
         if self._release.has_sent(request):
             self._release.on_peer(request, reply)
             return []
-        transfer = next(one for one in self._transfers.values() if one.has_sent(request))
+        transfer = self._sender(request)
+        assert transfer is not None
         out: list[Out] = [*transfer.on_peer(request, reply, self._now_ms)]
         if transfer.step is Step.FAILED:
             self._abort_failed()
             return out  # continue at the next tick, so that requests cannot loop
+        if out and not isinstance(request, Merge):
+            return out  # the move has sent its next request, and the batch is as it was
         return out + self._advance()
 
     def on_published(self, is_durable: bool) -> list[Out]:
@@ -431,7 +451,7 @@ class Handover:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if (
             is_last
-            or len(ready) >= MAX_BATCH_SLOTS
+            or len(ready) >= self._batch_slots
             or any(transfer.is_unthrottled for transfer in ready)
         ):
             return True

@@ -71,6 +71,7 @@ class RepairSchedule:
         self._retry_ms = int(min(RETRY_S, repair_s / 10) * 1000)
         self._me = me
         self._ring: Ring | None = None
+        self._owned: set[int] = set()
         self._others: dict[bytes, _Peer] = {}
         self._running: set[ComparisonTask] = set()
         self._now_ms = NEVER
@@ -82,11 +83,13 @@ class RepairSchedule:
         before, self._ring = self._ring, ring
         affected = {task.partition for task in self._running}
         affected.update(at for other in self._others.values() for at, _, _ in other.retries)
+        owned = {slot // ring.copies for slot in ring.slots_of(self._me)}
         affected.update(
             at
-            for at in range(ring.partitions)
+            for at in owned | self._owned
             if before is None or before.owners(at) != ring.owners(at)
         )
+        self._owned = owned
         demanded = {(task.partition, task.node) for task in self._running if task.demanded}
         self._running.clear()
         begun: dict[tuple[int, bytes], int] = {}

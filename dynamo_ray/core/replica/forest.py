@@ -26,6 +26,7 @@ COST_PER_KEY = 5  # for hashing a small state
 BYTES_PER_COST = 512  # for hashing a large one
 KEYS_PER_SLICE = 1000
 COST_PER_SLICE = 300  # for checking KEYS_PER_SLICE keys, overhead included
+MIN_COST_PER_SLICE = 75
 MAX_DIRTY_KEYS = 4096
 READY_TICKS = 50
 
@@ -57,7 +58,11 @@ class Hasher:
         estimated CPU cost of the scan).
         """
         buckets = [(bucket_of(key), key) for key in keys[start : start + self.slice_keys]]
-        return [one for one in buckets if stale[one[0]]], COST_PER_SLICE
+        return [one for one in buckets if stale[one[0]]], self.scan_cost(len(buckets))
+
+    def scan_cost(self, keys: int) -> int:
+        """Estimate the CPU cost of scanning the next slice, if `keys` keys are left."""
+        return min(COST_PER_SLICE, MIN_COST_PER_SLICE + COST_PER_SLICE * keys // self.slice_keys)
 
     def entries(
         self, states: dict[bytes, bytes], keys: list[bytes], start: int

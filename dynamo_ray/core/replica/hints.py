@@ -75,6 +75,8 @@ class Hints:
         `me` is this node's id, and `maps` has its data, as one dict per partition.
         """
         for owner in self.owners():
+            if all(owner in ring.owners(one) for one in set(self._for_owner[owner].values())):
+                continue
             for key, partition in list(self._for_owner[owner].items()):
                 owners = ring.owners(partition)
                 if owner not in owners:

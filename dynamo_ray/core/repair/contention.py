@@ -1,0 +1,42 @@
+"""How givers share the machines that their moves use, without talking to each other.
+
+Each machine has time for one giver's requests, whether it sends or receives them. All givers know
+the pending moves from the view, so each can compute its own part. Moves between different machines
+thus run in parallel, whereas the nodes of one machine share its time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from dynamo_ray.core.membership.slots import Placement
+
+GOLDEN_RATIO = 0x9E3779B1  # as a fraction of 2 ** 32
+
+
+def in_sending_order(slots: Iterable[int]) -> list[int]:
+    """Shuffle a giver's slots, so that it serves all its receivers evenly over time."""
+    return sorted(slots, key=lambda slot: slot * GOLDEN_RATIO % 2**32)
+
+
+def competing_givers(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
+    """Return how many givers use the busiest of the machines that the moves of `me` use.
+
+    A giver counts fully on its own machine, and on another by the fraction of its slots that go
+    there. Moves that wait for an unreachable node do not count. The result is at least 1.
+    """
+    ring = placement.ring
+    machines = {member.node: member.machine for member in ring.members}
+    targets = defaultdict[bytes, list[str]](list)
+    for slot, request in placement.under_way.items():
+        if ring.slots[slot] not in unreachable and request.receiver not in unreachable:
+            targets[ring.slots[slot]].append(machines[request.receiver])
+    if me not in targets:
+        return 1.0
+    givers = dict.fromkeys([machines[me], *targets[me]], 0.0)
+    for giver, used in targets.items():
+        for machine, slots in {**Counter(used), machines[giver]: len(used)}.items():
+            if machine in givers:
+                givers[machine] += slots / len(used)
+    return max(givers.values())
