@@ -32,6 +32,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import coordinator_of
 from dynamo_ray.server.coordinator import open_coordinator
 from dynamo_ray.server.node import open_node
+from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.wire.event_loop import new_event_loop
 
 SETTLE_S, IDLE_S, LOAD_S = 4.0, 3.0, 10.0
@@ -150,6 +151,7 @@ class Program:
                 pipe.send(asyncio.run_coroutine_threadsafe(work, loop).result(REPLY_S))
 
     async def start_node(self, folder: str) -> MemberRecord:
+        warm_up()  # or the node imports pyarrow in the background, while it is measured
         node, secrets = self._node, [self._secret]
         self._server = await open_node(
             self._charter, secrets, node, f"{folder}/{node.name}", self._host, View()
