@@ -18,6 +18,7 @@ import threading
 import time
 from contextlib import ExitStack, closing, suppress
 from multiprocessing.connection import Connection
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.machines.cluster import VALUE_BYTES, keys_for
@@ -36,6 +37,7 @@ from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.wire.event_loop import new_event_loop
 
 SETTLE_S, IDLE_S, LOAD_S = 4.0, 3.0, 10.0
+MAX_IDLE_TURNS = 10
 REPLY_S = 180.0
 
 
@@ -86,7 +88,10 @@ def _run_processes(trial: Trial, machines: int) -> tuple[list[float], int, int]:
         _call(members, "learn", view)
         _call(clients, "fill", view)
         time.sleep(SETTLE_S)
-        idle, *_ = _watch(members, [], IDLE_S)
+        for _ in range(MAX_IDLE_TURNS):  # until the nodes' first anti-entropy is over
+            idle, *_ = _watch(members, [], IDLE_S)
+            if max(idle[:machines]) < 2 * fmean(idle[machines:]):
+                break
         _call(clients, "start_load", view, trial.clients, trial.callers)
         time.sleep(SETTLE_S)
         loaded, seconds, operations, failed = _watch(members, clients, LOAD_S)
@@ -129,6 +134,14 @@ class Child:
         self.pipe.close()
 
 
+class _NoPandas:
+    """Keeps Arrow from importing pandas, which takes longer than the rest of a node's start."""
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError(name)
+
+
 class Program:
     """Runs the node, the coordinator or the clients of one machine."""
 
@@ -151,7 +164,8 @@ class Program:
                 pipe.send(asyncio.run_coroutine_threadsafe(work, loop).result(REPLY_S))
 
     async def start_node(self, folder: str) -> MemberRecord:
-        warm_up()  # or the node imports pyarrow in the background, while it is measured
+        sys.meta_path.insert(0, _NoPandas())
+        warm_up()  # or the node does it in the background, while it is measured
         node, secrets = self._node, [self._secret]
         self._server = await open_node(
             self._charter, secrets, node, f"{folder}/{node.name}", self._host, View()
