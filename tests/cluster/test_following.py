@@ -96,14 +96,15 @@ def test_cluster_follows_a_new_a_silent_a_returning_and_a_drained_machine(
     join(carts, "m4", has_labels)
     expect(carts, "m1", "m2", "m3", "m4")
 
-    # The worst case: the leader's machine falls silent, and there is no spare one.
+    # No machine is spare. One run loses the leader's machine, and the other run another one.
     status = carts.status()
-    [leader] = [
-        one for one in status["coordinators"] if one["name"] == status["following"]["leader"]
-    ]
-    [lost] = [one for one in carts.storage.values() if one.address in leader["address"]]
+    leader = next(c for c in status["coordinators"] if c["name"] == status["following"]["leader"])
+    lost = next(m for m in carts.storage.values() if (m.address in leader["address"]) != has_labels)
     others = [name for name in carts.storage if name != lost.name]
     lost.unplug()
+    if has_labels:
+        wait(lambda: "gone" in str(carts.status()["following"]), 300, "the loss to be noticed")
+        assert lost.name in carts.machines_in_ray()  # noticed without waiting for Ray
     expect(carts, *others)
     assert "replaced n" in carts.store("status || true")
     logs = "cat /tmp/ray/session_latest/logs/worker-*.err"
