@@ -143,7 +143,7 @@ def test_an_error_in_the_simulator_fails_its_seed_and_no_other(monkeypatch, caps
 def test_soak_runs_every_workload_and_names_the_one_that_fails(monkeypatch, capsys) -> None:
     passed = run_seed(1, Plan(clients=1, operations=1), ())
     failed = replace(passed, verdicts=(Verdict("rule", ("broken",)),))
-    assert {"mixed", "shared", "waits", "first_seen"} == set(
+    assert {"mixed", "shared", "waits", "first_seen", "following"} == set(
         inspect.signature(soak).parameters["workloads"].default
     )
     for workload in WORKLOADS:
