@@ -131,7 +131,7 @@ class Core(Process):
         self.ready: deque[ScheduledCall] = deque()
         self.readable: dict[CoreStream, None] = {}
         self.step_reading = 0.0  # of the meter, when the current step began
-        self._step_bytes = 0
+        self.written: list[tuple[CoreStream, Chunk]] = []  # in the current step
         self._output: dict[CoreStream, list[Chunk]] = {}
         self._must_flush = self._is_awake = False
         self._free_at = 0.0
@@ -143,15 +143,13 @@ class Core(Process):
             self._is_awake = True
             self.world.at(max(self.world.now, self._free_at), None, self._iterate)
 
-    def send(self, stream: CoreStream, chunk: Chunk, size: int, by_lease: bool) -> None:
-        """Queue output, which leaves when the current step has ended."""
+    def send(self, stream: CoreStream, chunk: Chunk) -> None:
+        """Queue output of Python code, which leaves when the current step has ended."""
+        self.written += [(stream, chunk)]
+        self._must_flush = True
         if self.world.iterating is not self:
-            stream.transmit([chunk])
-            return
-        self._output.setdefault(stream, []).append(chunk)
-        self._step_bytes += size
-        # A coordinator's lease writes only after it has read all sockets (native/poller.c).
-        self._must_flush |= not (by_lease and self.role == COORDINATOR)
+            self._collect()
+            self._flush(None)
 
     def _run_due(self) -> None:
         super()._run_due()
@@ -186,16 +184,24 @@ class Core(Process):
             self.wake()
 
     def _step(self, meter: Meter | None, act: Callable[[T], None], on: T, read_bytes: int) -> None:
-        if meter is None:
-            act(on)
-        else:
-            self._step_bytes, self.step_reading = read_bytes, meter.reading()
-            act(on)
-            work = meter.reading() - self.step_reading
-            self.world.now += meter.cost_s(self.role, work, self._step_bytes)
+        self.step_reading = meter.reading() if meter else 0.0
+        act(on)
+        work = meter.reading() - self.step_reading if meter else 0.0
+        size = read_bytes + self._collect() if self.written else read_bytes
+        if meter:
+            self.world.now += meter.cost_s(self.role, work, size)
             self.world.now += meter.prices.receive_s if read_bytes else 0.0
-        if self._must_flush:
+        # A coordinator's lease writes only after it has read all sockets (native/poller.c).
+        if self._output and (self._must_flush or self.role != COORDINATOR):
             self._flush(meter)
+
+    def _collect(self) -> int:
+        """Add what has been written to the output of each socket, and return its size."""
+        written, self.written, size = self.written, [], 0
+        for stream, chunk in written:
+            self._output.setdefault(stream, []).append(chunk)
+            size += len(chunk) if type(chunk) is bytes else 0
+        return size
 
     def _flush(self, meter: Meter | None) -> None:
         output, self._output, self._must_flush = self._output, {}, False

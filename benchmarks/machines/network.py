@@ -48,19 +48,19 @@ class CoreStream(Stream):
 
     def write(self, data: Any) -> None:
         if data and not self._is_closing and not self.process.is_dead:
-            self.process.send(self, bytes(data), len(data), by_lease=False)
+            self.process.send(self, bytes(data))
 
     def write_some(self, data: bytes) -> int:
-        size = len(data)
+        # A real lease calls no Python here, so make as few calls as possible, which are charged.
         if not self._is_closing:
-            self.process.send(self, data, size, by_lease=True)
-        return size
+            self.process.written += [(self, data)]
+        return len(data)
 
     def get_write_buffer_size(self) -> int:
         return 0
 
     def send_end(self, error: Exception) -> None:
-        self.process.send(self, error, 0, by_lease=False)
+        self.process.send(self, error)
 
     def transmit(self, chunks: list[Chunk]) -> None:
         size = sum([len(chunk) for chunk in chunks if type(chunk) is bytes])
