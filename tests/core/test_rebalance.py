@@ -144,7 +144,7 @@ def test_plan_for_256_nodes_is_even_and_takes_few_calls_per_slot(zones: str, siz
     assert max(Counter(after.slots).values()) <= 1.1 * len(after.slots) / 256
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [846, 1093, 1464])  # in which a node returns to a partition
 def test_owner_that_stays_in_a_partition_keeps_its_slot(seed: int) -> None:
     """A move to a node that still owns the partition would be cancelled."""
     rng = Random(seed)
