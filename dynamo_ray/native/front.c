@@ -197,7 +197,6 @@ static void front_dealloc(Front *front) {
     PyMem_Free(front->missed_ms.ptr);
     PyMem_Free(front->body.ptr);
     PyMem_Free(front->seals.ptr);
-    PyMem_Free(front->replies.ptr);
     Py_TYPE(front)->tp_free(front);
 }
 

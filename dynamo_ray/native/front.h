@@ -127,7 +127,7 @@ typedef struct {
     double max_timeout_s;
     bool must_report; /* the state machine must learn of every request when the lease ends */
     Totals totals[REQUEST_KINDS];
-    Link *replies_to; /* the client for which `Front.replies` holds answers */
+    Link *answered; /* the list of clients with buffered answers; all are borrowed */
 } FrontLease;
 
 typedef struct {
@@ -157,7 +157,7 @@ typedef struct {
     PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
     ClientRequest parsed;
     Merge merge;
-    Buffer body, seals, replies;
+    Buffer body, seals;
     FrontLease lease;
     int64_t unreported, unreported_weight; /* of the unanswered requests without a handle */
 } Front;

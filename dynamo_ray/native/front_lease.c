@@ -97,25 +97,30 @@ bool report_request(Front *front, Pending *req) {
 
 /* ---- answers */
 
-static bool send_answers(Front *front) {
-    Link *client = front->lease.replies_to;
-    front->lease.replies_to = NULL;
-    if (client == NULL || front->replies.size == 0) return true;
-    bool ok = link_send(client, (Slice){front->replies.ptr, front->replies.size});
-    clear_buffer(&front->replies);
+/* Empty the buffers of all clients. Their answers are sent if `ok`, until an error occurs. */
+static bool send_answers(Front *front, bool ok) {
+    for (Link *client; (client = front->lease.answered) != NULL;) {
+        Buffer answers = client->answers;
+        client->answers = (Buffer){0};
+        front->lease.answered = client->next_answered;
+        ok = ok && link_send(client, (Slice){answers.ptr, answers.size});
+        PyMem_Free(answers.ptr);
+    }
     return ok;
 }
 
-/* Buffer an answer. Consecutive answers for one client are sent together. */
+/* Buffer an answer, so that those for one client share a write. */
 static bool queue_answer(Front *front, Link *client, Slice frame) {
-    Buffer *out = &front->replies;
-    if (front->lease.replies_to != client) {
-        if (!send_answers(front)) return false;
-        front->lease.replies_to = client;
+    bool is_first = client->answers.size == 0;
+    if (!append_bytes(&client->answers, frame)) {
+        client->answers.failed = false;
+        return PyErr_NoMemory() != NULL;
     }
-    if (append_bytes(out, frame)) return true;
-    out->failed = false;
-    return PyErr_NoMemory() != NULL;
+    if (is_first) {
+        client->next_answered = front->lease.answered;
+        front->lease.answered = client;
+    }
+    return true;
 }
 
 int answer_in_lease(Front *front, Pending *req) {
@@ -178,7 +183,7 @@ static bool flush(PyObject *path, Lease *lease) {
         if (peer->out.size) ok = link_send(peer->link, (Slice){peer->out.ptr, peer->out.size});
         clear_buffer(&peer->out);
     }
-    if (!ok || !send_answers(front)) return false;
+    if (!send_answers(front, ok)) return false;
     double now;
     size_t answered = 0;
     for (int i = 0; i < REQUEST_KINDS; i++) answered += front->stats[i].starts.size;
@@ -205,7 +210,7 @@ static bool release(PyObject *path) {
     FrontLease lease = front->lease;
     PyObject *result = NULL;
     front->lease = (FrontLease){0};
-    clear_buffer(&front->replies);
+    assert(lease.answered == NULL); /* `flush` has run */
     if (!lease.must_report || front->unreported == 0 ||
         (report_unanswered(front, &front->open) && report_unanswered(front, &front->handover))) {
         assert(!lease.must_report || front->unreported == 0);

@@ -238,6 +238,7 @@ static void link_dealloc(Link *link) {
     Py_XDECREF(link->connection);
     free_loan(&link->loan);
     PyMem_Free(link->input.ptr);
+    PyMem_Free(link->answers.ptr);
     Py_TYPE(link)->tp_free(link);
 }
 

@@ -21,7 +21,7 @@ typedef struct {
 } Allowance;
 
 /* A connection, as a lease sees it. */
-typedef struct {
+typedef struct Link {
     PyObject_HEAD
     Lease *lease;
     PyObject *connection;
@@ -36,6 +36,8 @@ typedef struct {
     Loan loan;
     Allowance allowance;
     int64_t small_requests; /* those of this client that are unanswered and have no handle */
+    Buffer answers;         /* for this client, until the lease has read all sockets */
+    struct Link *next_answered;
 } Link;
 
 /* The functions through which a lease uses a fast path. */
