@@ -206,6 +206,14 @@ class CoordinatorServer(Member):
         super()._on_up(node)
         self._reset_fast_path()
 
+    def _on_heard(self, node: bytes, at: float) -> None:
+        super()._on_heard(node, at)
+        speculation, peer = self.coordinator.speculation, self.peers.get(node)
+        if speculation.is_quick and peer is not None and (took_s := peer.round_trip_s) is not None:
+            speculation.on_round_trip(node, took_s)
+            if self._fast_path is not None:
+                self._fast_path.update_patience(node)
+
     def on_suspicion(self, new: frozenset[bytes]) -> None:
         self._reset_fast_path()
         self.ordinary.on_suspicion(new)

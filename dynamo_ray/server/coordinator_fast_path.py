@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from functools import partial
@@ -46,6 +45,7 @@ from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.server.client_metrics import OPERATIONS
 from dynamo_ray.server.member import wall_ms
 from dynamo_ray.wire.errors import FrameError
+from dynamo_ray.wire.tick_alignment import until_next_tick
 
 if TYPE_CHECKING:
     from dynamo_ray.server.coordinator import CoordinatorServer
@@ -57,11 +57,7 @@ if TYPE_CHECKING:
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
-# If a mint can be overdue within less than a tick, mints are checked this often, for as long as the
-# fast path has sent one within MINT_IDLE_S.
-MINT_CHECK_S = 0.02
-MINT_IDLE_S = 10.0
-RECONFIGURE_S = 1.0
+MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
@@ -74,7 +70,6 @@ class CoordinatorFastPath:
         self._connections: list[Connection | None] = []
         self._has_routes = False
         self._is_draining = False
-        self._minted_at = self._configured_at = -math.inf
         self._checking: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
         compiled.recent_ms = RECENT_MS
@@ -272,23 +267,23 @@ class CoordinatorFastPath:
         for index, count, took_s in self._compiled.mint_latencies():
             speculation.on_latencies(self._nodes[index], count, took_s)
             self._connect(index)
-            self._minted_at = now
-        if speculation.is_quick and self._minted_at == now:
-            self._checking = self._checking or self._server.spawn(self._check_mints())
-            if now > self._configured_at + RECONFIGURE_S:  # nodes without samples follow their zone
-                self._configured_at = now
-                for index in range(len(self._nodes)):
-                    self._connect(index)
+        if speculation.is_quick and self._checking is None:
+            self._checking = self._server.spawn(self._check_mints())
 
     async def _check_mints(self) -> None:
         try:
-            while (now := runtime.monotonic()) < self._minted_at + MINT_IDLE_S:
+            while self._server.coordinator.speculation.is_quick:
                 if self._compiled.in_flight:
-                    self._compiled.hand_over_late_mints(now + MINT_CHECK_S)
+                    self._compiled.hand_over_late_mints(runtime.monotonic() + MINT_CHECK_S)
                     self.end()
-                await asyncio.sleep(MINT_CHECK_S)
+                await asyncio.sleep(until_next_tick(MINT_CHECK_S))
         finally:
             self._checking = None
+
+    def update_patience(self, node: bytes) -> None:
+        """Give the C code the current time-outs for mints at `node`."""
+        if node in self._indexes:
+            self._connect(self._indexes[node])
 
     def interceptor_for(self, connection: Connection) -> ClientFrames:
         return ClientFrames(self, self._compiled, self._server, connection)

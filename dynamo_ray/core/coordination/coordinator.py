@@ -58,11 +58,12 @@ class Coordinator(BaseCoordinator[Operation]):
         self.speculation = Speculation()
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
-        self._set_places(routing.ring)
+        self._choose_patience(routing.ring)
 
-    def _set_places(self, ring: Ring) -> None:
+    def _choose_patience(self, ring: Ring) -> None:
         awaits_fsync = Durability[self.routing.settings.durability].answers_after == "fsync"
-        self.speculation.set_places(ring.places, awaits_fsync)
+        machines = {member.machine for member in ring.members}
+        self.speculation.is_quick = len(machines) > 1 and not awaits_fsync
 
     def allows_fast_path(self, client: Hashable, reads: int, now: float) -> bool:
         """Return whether a request may take the fast path.
@@ -153,7 +154,7 @@ class Coordinator(BaseCoordinator[Operation]):
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
         self.speculation.forget_slow(self._removed)
-        self._set_places(ring)
+        self._choose_patience(ring)
         out = super().on_ring(ring, now, wall_ms)
         for operation in list(self._groups) if gone else ():
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))

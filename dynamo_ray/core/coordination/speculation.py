@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
+from math import inf
 from typing import Any
 
-from dynamo_ray.core.membership.spares import Place
 from dynamo_ray.core.messages.messages import Code, Merged, Minted, Refused
 
 QUANTILE = 0.99
@@ -37,9 +37,8 @@ SilenceOf = Callable[[bytes], float]
 class Speculation:
     def __init__(self) -> None:
         self.is_quick = False
-        self._places: Mapping[bytes, Place] = {}
         self._latencies = defaultdict[bytes, Latencies](Latencies)
-        self._zone_latencies = defaultdict[str, Latencies](Latencies)
+        self._round_trips_s: dict[bytes, float] = {}
         self._slow_at: dict[bytes, float] = {}
         self._open: dict[int, tuple[bytes, float]] = {}
         self._timers: list[tuple[float, int]] = []
@@ -52,18 +51,16 @@ class Speculation:
     def has_budget(self) -> bool:
         return self._tokens >= 1.0
 
-    def set_places(self, places: Mapping[bytes, Place], awaits_fsync: bool) -> None:
-        """Set where the nodes run, and whether their replies wait for an fsync."""
-        self.is_quick = len({machine for _, machine in places.values()}) > 1 and not awaits_fsync
-        self._places = places if self.is_quick else {}
+    def on_round_trip(self, node: bytes, took_s: float) -> None:
+        self._round_trips_s[node] = took_s
 
     def p99_s(self, node: bytes) -> float:
-        # With routing by key, a coordinator rarely mints at most nodes, so their zone stands in.
-        of_zone = self._zone_latencies.get(self._places[node][0]) if node in self._places else None
-        for latencies in (self._latencies.get(node), of_zone):
-            if latencies is not None and (p99_s := latencies.quantile(QUANTILE)):
-                return p99_s
-        return DEFAULT_P99_S
+        latencies = self._latencies.get(node)
+        if latencies is not None and (p99_s := latencies.quantile(QUANTILE)):
+            return p99_s
+        # With routing by key, a coordinator rarely mints at most nodes, but it pings them all.
+        round_trip_s = self._round_trips_s.get(node, inf) if self.is_quick else inf
+        return min(DEFAULT_P99_S, 2 * round_trip_s)
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
         """Return two time-outs in seconds for a mint sent to `node`.
@@ -80,12 +77,9 @@ class Speculation:
         self._sample(node, took_s)
 
     def _sample(self, node: bytes, took_s: Sequence[float]) -> None:
-        histograms = [self._latencies[node]]
-        if node in self._places:
-            histograms.append(self._zone_latencies[self._places[node][0]])
         for one_s in took_s:
-            for latencies in histograms if one_s <= FAULT_S else ():
-                latencies.add(one_s)
+            if one_s <= FAULT_S:
+                self._latencies[node].add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
         """Record a mint sent to `node`. Return the seconds within which the node must start it."""
