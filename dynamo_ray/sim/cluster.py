@@ -87,7 +87,8 @@ class SimCluster:
 
     def _member(self, i: int, node_id: bytes) -> Member:
         zone = f"z{i % self.plan.zones}" if self.plan.zones > 1 else ""
-        return Member(node_id, f"n{i + 1}", zone, machine=f"m{i + 1}" if self.plan.follows else "")
+        machine = f"m{i + 1}" if self.plan.spread or self.plan.follows else ""
+        return Member(node_id, f"n{i + 1}", zone, machine=machine)
 
     def _add_computer(self, name: str) -> None:
         self.computers[name] = computer = Computer(self.world, name)

@@ -154,9 +154,12 @@ class CoordinatorHost(Host):
     async def open(self) -> CoordinatorServer:
         cluster = self.cluster
         view = merge_views(cluster.first_view, cluster.view())
-        old = [one.port for one in view.coordinators() if one.name == self.name]
+        port = next((one.port for one in view.coordinators() if one.name == self.name), 0)
+        founders, place = cluster.charter.members, ("", "")
+        if cluster.plan.spread and self.level == LATEST:  # earlier releases name no machine
+            place = founders[cluster.coordinators.index(self) % len(founders)].place
         return await open_coordinator(
-            cluster.charter, [cluster.secret], self.name, self.name, view, old[0] if old else 0
+            cluster.charter, [cluster.secret], self.name, self.name, view, port, *place
         )
 
     def on_start(self) -> None:

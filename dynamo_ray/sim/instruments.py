@@ -12,6 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_ray import runtime
+from dynamo_ray.core.client import locality
 from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.exact import sweep
 from dynamo_ray.core.exact.registers import PersistVotes
@@ -83,6 +84,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     for module in (replicas, feature_levels):
         yield module, {"DELTA_THRESHOLD": 0}
     yield sweep, {"ID_RETENTION_MS": plan.tombstone_ms}
+    yield locality, {"BUSY_RATE": plan.busy_rate}
     yield policy, {"FOLD_PERIOD": plan.fold_period, "SMALL_BYTES": plan.small_bytes}
 
     def has_fast_path() -> bool:

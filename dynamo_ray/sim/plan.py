@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
+from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.levels import LATEST, Level
@@ -33,6 +34,7 @@ REDIS_SHARE = 0.5  # of the seeds with exact keys
 PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
 MIXED_SHARE = 0.15
+SPREAD_SHARE = 0.25
 SNAPSHOT_S = 0.7
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
@@ -106,6 +108,10 @@ class Plan:
     first_seen_clients: int = 0
     first_seen_damage: bool = False
     """If True, a client deletes or garbles one of the exact keys of a `first_seen` set."""
+    spread: bool = False
+    """If True, each node has a machine, and the coordinators say beside which node they run."""
+    busy_rate: int = BUSY_RATE
+    """The load at which clients route by key. Few simulated clients reach the default."""
     follows: bool = False
     """If True, each node has a machine, and the cluster follows those of sim/ray.py."""
 
@@ -186,6 +192,10 @@ def draw_plan(world: World) -> Plan:
     release = world.stream("release")
     if release.random() < MIXED_SHARE:
         plan = replace(plan, release=release.choice((Level.FIRST, Level.DELTAS, Level.EXACT)))
+    spread = world.stream("spread")
+    if spread.random() < SPREAD_SHARE:
+        busy_rate = spread.choice((0, 0, 2, BUSY_RATE))
+        plan = replace(plan, spread=True, coordinators=plan.nodes, busy_rate=busy_rate)
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)
     return plan
