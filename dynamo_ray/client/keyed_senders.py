@@ -8,6 +8,7 @@ while others are in flight, until one coordinator has enough of them for batches
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 from dynamo_ray import runtime
@@ -17,7 +18,10 @@ from dynamo_ray.client.rows import Row
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.native import module
 
-BATCHING_S = 0.1  # how long a coordinator's operations are batched after its pipeline was full
+# How long a coordinator's operations are batched after its pipeline was full, and after at least
+# MIN_BATCH of them were late or refused together. Batches relieve an overloaded coordinator.
+FULL_S, OVERLOADED_S = 0.1, 2.0
+MIN_BATCH = 4
 MAX_VALUE_BYTES = 16 * 1024  # larger values need the slow path's flow control
 
 
@@ -28,29 +32,34 @@ class KeyedSenders:
         self._traffic = traffic
         self._open_sender = open_sender
         self._capacity: int = getattr(module(), "MAX_PIPELINED", 0)
-        self._full: dict[Channel | None, float] = {}  # when each recently full pipeline was full
+        self._batched_until: dict[Channel | None, float] = {}
         self._missed = b""  # the last key for which a blocking caller found no lent connection
 
     def submit(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         """Send an operation and return its future, or return None if it needs the slow path."""
         channel = self._traffic.session.channels.first_for(row[0])
-        if self._traffic.is_congested or (self._full and self._is_batching(channel)):
+        if self._traffic.is_congested or (self._batched_until and self._is_batching(channel)):
             return None
         sender = _sender_of(channel)
         if not (sender and sender.is_open and sender.is_used and sender.is_pipelined):
             if (sender := self._open_sender(channel)) is None:
                 return None
         if sender.waiting == self._capacity:
-            self._full[channel] = runtime.monotonic()
+            self._batched_until[channel] = runtime.monotonic() + FULL_S
         elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:
             return None
         return sender.submit(row, options, is_exact)
 
+    def on_handed_over(self, channel: Channel, count: int) -> None:
+        """Record that the slow path has taken over `count` operations from a channel's sender."""
+        if count >= MIN_BATCH:
+            self._batched_until[channel] = runtime.monotonic() + OVERLOADED_S
+
     def _is_batching(self, channel: Channel | None) -> bool:
-        oldest = next(iter(self._full))
-        if self._full[oldest] + BATCHING_S < runtime.monotonic():
-            del self._full[oldest]
-        return channel in self._full
+        now, until = runtime.monotonic(), self._batched_until
+        if until[oldest := next(iter(until))] < now:
+            del until[oldest]
+        return now <= until.get(channel, -inf)
 
     def lent_for(self, key: bytes) -> Any:
         """Return the sender for `key` if its connection is lent. Runs in a caller's thread."""

@@ -210,9 +210,12 @@ class SingleRequests:
 
     def _resume(self, connection: Connection) -> None:
         sender: Any = connection.interceptor
-        # A retry may close connections, which calls this method again.
-        detached = [(self._channels[connection], one) for one in iter(sender.detach, None)]
-        for channel, pending in detached:
+        if not sender.waiting:
+            return
+        channel = self._channels[connection]
+        self._keyed.on_handed_over(channel, sender.waiting)
+        # Detach all first, because a retry may close connections, which calls this method again.
+        for pending in list(iter(sender.detach, None)):
             self._resume_one(connection, channel, pending)
 
     def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
