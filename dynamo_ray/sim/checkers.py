@@ -327,9 +327,6 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
     keep_us = oracle.history.config.keep_us
     over = max((read.ended for read in oracle.history.reads), default=0)
     for where, key, state, at in _observed_at(oracle.history):
-        # A client's context can carry a dot across a split, but not the id of its put.
-        if any(began <= at <= ended + SPREAD_US for began, ended in oracle.history.splits):
-            continue
         of = oracle.of(key)
         whole = decode(state)
         # Two puts that replaced each other may both be visible (docs/decisions.md).

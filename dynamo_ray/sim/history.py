@@ -120,8 +120,6 @@ class History:
     reads: list[Read] = field(default_factory=list)
     mints: list[MintEvent] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
-    splits: list[tuple[int, int]] = field(default_factory=list)
-    """The start and end of each time in which sim/ray.py has split the machines."""
     logged: dict[tuple[bytes, Dot], Version] = field(default_factory=dict)
     owners: dict[bytes, tuple[str, ...]] = field(default_factory=dict)
     before_reads: dict[bytes, dict[str, bytes]] = field(default_factory=dict)

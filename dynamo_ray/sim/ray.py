@@ -41,7 +41,6 @@ class SimRay:
         """The ends that coordinators have published."""
         self._splits: list[tuple[Collection[str], bool]] = []
         self._cuts: list[tuple[str, str]] = []
-        self._cut_at = 0
         self._stopped: set[str] = set()
         self._rng = cluster.world.stream("ray")
         self._acting: set[str] = set()
@@ -88,10 +87,7 @@ class SimRay:
 
     def _update_cuts(self) -> None:
         pairs = product(self.cluster.members.values(), repeat=2)
-        before, now_us = self._cuts, self.cluster.now_us
-        if before:
-            self.cluster.history.splits.append((self._cut_at, now_us))
-        self._cut_at = now_us
+        before = self._cuts
         self._cuts = [(a.name, b.name) for a, b in pairs if self._are_apart(a, b)]
         for pair in self._cuts:
             self.cluster.network.cut(*pair)
