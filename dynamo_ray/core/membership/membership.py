@@ -101,6 +101,15 @@ class View:
         found = (f for f in self.records.values() if f.role == COORDINATOR_ROLE)
         return sorted(found, key=lambda record: record.name)
 
+    def includes(self, other: View) -> bool:
+        """True if this view has every entry of `other`. The cost depends only on `other`."""
+        return (
+            other.slots.items() <= self.slots.items()
+            and other.records.items() <= self.records.items()
+            and other.transfer_requests.items() <= self.transfer_requests.items()
+            and other.ends.items() <= self.ends.items()
+        )
+
     def generation(self, slot: int) -> int:
         held = self.slots.get(slot)
         return held.generation if held is not None else 0

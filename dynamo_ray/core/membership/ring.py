@@ -8,7 +8,7 @@ each node gets slots in proportion to its weight.
 # Partitions with the same owners share a preference list, whose index is their *route key*.
 # Requests batch their keys by route key, so a new ring is laid out with few distinct owner lists.
 # In a new ring, the role of first owner is also shared out by weight. After a membership change,
-# `reclaim` restores the spread and the slot counts with few moves, but first owners may be uneven.
+# `reclaim` restores the spread and the slot counts with few moves, and adds few owner lists.
 
 from __future__ import annotations
 

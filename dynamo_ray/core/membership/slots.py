@@ -30,7 +30,8 @@ class Placement:
 
     def learn(self, view: View) -> Placement:
         """Return a placement with `view` merged in, or `self` if `view` has nothing new."""
-        merged = merge_views(self.view, view)
+        # Gossip delivers each entry several times.
+        merged = self.view if self.view.includes(view) else merge_views(self.view, view)
         if merged is self.view:
             return self
         before = self.view
@@ -49,17 +50,19 @@ class Placement:
 
     @cached_property
     def under_way(self) -> Mapping[int, TransferRequest]:
+        return self._under_way(sorted(self.view.transfer_requests))
+
+    def _under_way(self, slots: Iterable[int]) -> dict[int, TransferRequest]:
         members = self._members
         found: dict[int, TransferRequest] = {}
-        for slot, request in self._transfer_requests():
+        for slot, request in self._transfer_requests(slots):
             owners = self.ring.owners(slot // self.ring.copies)
             if request.receiver in members and request.receiver not in owners:
                 found[slot] = request
         return found
 
     def requested(self, node: NodeId) -> dict[int, TransferRequest]:
-        slots = self.ring.slots
-        return {slot: request for slot, request in self.under_way.items() if slots[slot] == node}
+        return self._under_way(self.ring.slots_of(node))
 
     def cancellations(self, node: NodeId) -> dict[int, Slot]:
         """Return the view entries that `node` must publish to cancel impossible moves of its slots.
@@ -71,9 +74,8 @@ class Placement:
         # the generation changes, so the new entry also releases that receiver.
         return {
             slot: Slot(request.generation + 1, node)
-            for slot, request in self._transfer_requests()
-            if node == self.ring.slots[slot] == self._last_owner(slot)
-            and self._is_void(slot, request)
+            for slot, request in self._transfer_requests(self.ring.slots_of(node))
+            if node == self._last_owner(slot) and self._is_void(slot, request)
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
@@ -116,8 +118,9 @@ class Placement:
         }
         return merge_views(self.view, View(transfer_requests=transfer_requests))
 
-    def _transfer_requests(self) -> Iterable[tuple[int, TransferRequest]]:
-        for slot, request in sorted(self.view.transfer_requests.items()):
+    def _transfer_requests(self, slots: Iterable[int]) -> Iterable[tuple[int, TransferRequest]]:
+        for slot in filter(self.view.transfer_requests.__contains__, slots):
+            request = self.view.transfer_requests[slot]
             if slot < len(self.ring.slots) and request.generation == self.view.generation(slot):
                 yield slot, request
 
