@@ -1,0 +1,42 @@
+"""Tests that the files of a cluster that is spread and follows Ray's machines stay readable.
+
+The file MACHINE and the key `spread` of CLUSTER.json are new in commit 5d484eb8. The key
+`follow_machines` and a machine's entry among a view's ends are new in commit 2f68fdb2. `spread/`
+has these files for the first of four machines, with the view after the removal of n4.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.actors import disk_names
+from dynamo_ray.cluster.directory import do_here, keep_redis_port, read_stored
+from dynamo_ray.core.membership.following import is_left_empty
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    return shutil.copytree(Path(__file__).parent / "spread", tmp_path / "data")
+
+
+def test_settings_survive_the_change_of_another(folder: Path) -> None:
+    before = read_stored(folder)
+    assert before and keep_redis_port(folder, before.charter.cluster_id, 6380)
+    after = read_stored(folder)
+    assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
+
+
+def test_disk_keeps_its_name(folder: Path) -> None:
+    assert disk_names.inspect(folder, give_name=True).name == "worker-78b67fa9"
+
+
+def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
+    stored = read_stored(folder)
+    assert stored
+    placement = stored.placement([""], do_here)
+    assert sorted(one.name for one in placement.ring.members) == ["n1", "n2", "n3"]
+    founders = stored.charter.members
+    assert [one.name for one in founders if is_left_empty(one.machine, placement.view)] == ["n4"]
