@@ -65,7 +65,8 @@ def needed(cluster: str, me: str) -> list[Repair]:
     info = fleet.locate(cluster)
     homes, records = fleet.coordinator_homes(info), serving(info.view)
     repairs = {}
-    if away := displaced(homes, records):
+    # With labels, only a coordinator of an older release names no machine, wherever it runs.
+    if away := displaced(homes, (one for one in records if one.machine or info.spread_dir)):
         nodes = [one for one in info.view.nodes().values() if one.machine in away.values()]
         up = fleet.answering(cluster, NODE, [one.name for one in nodes])
         back = {one.machine for one in nodes if one.name in up}

@@ -101,3 +101,12 @@ def test_pool_is_made_to_match_the_ring_unless_its_size_is_fixed(
     [repair] = homing.needed("carts", "c0")
     repair.run()
     assert [(one.starts, one.ends) for one in changes] == [(("c3",), ("c4",))]
+
+
+def test_coordinator_of_an_older_release_is_not_restarted_over_and_over(
+    fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake.on["c3"] = ""
+    assert fake.due() == [("c1", "c3")], "with spread, it runs on a Ray node without data"
+    monkeypatch.setattr(fleet, "locate", lambda name: replace(fake.locate(name), spread_dir=""))
+    assert fake.due() == []
