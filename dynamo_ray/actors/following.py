@@ -15,6 +15,7 @@ from typing import Any
 from dynamo_ray.actors import fleet, following_store
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.presence import Presence
+from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.membership.following import (
     Effect,
     Follower,
@@ -87,6 +88,10 @@ class FollowingLoop:
             _log.warning("%s", text)
         self._failures = []
         for effect in effects:
+            # A new node could copy its encryption mode from a member that has not restarted yet.
+            if isinstance(effect, StartNode) and is_upgrading(self._cluster):
+                self._failures.append(f"{effect.member.name} starts once the upgrade has finished")
+                continue
             try:
                 self._perform(effect, seen)
             except DynamoError as error:

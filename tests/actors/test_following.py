@@ -45,6 +45,7 @@ class Store(dict[bytes, Any]):
 def store(monkeypatch):
     found = Store()
     monkeypatch.setattr(following_store, "internal_kv", found)
+    monkeypatch.setattr(following, "is_upgrading", lambda _: False)
     return found
 
 
@@ -109,6 +110,17 @@ def test_status_and_log_report_a_failure_once_and_status_a_stuck_loop(monkeypatc
     assert caplog.messages.count("its release is too old") == 1
     monkeypatch.setattr(following, "time", SimpleNamespace(monotonic=lambda: 1e12))
     assert following_status([loop.status()]).waiting == [STALE]
+
+
+def test_new_node_waits_for_an_upgrade(monkeypatch):
+    model, calls = Model(), list[Any]()
+    model.add("m5")
+    [loop] = pool_of(model, 1, calls)
+    monkeypatch.setattr(following, "is_upgrading", lambda _: True)
+    assert not loop.run_round() and not loop.run_round() and calls == ["look", "look"]
+    assert "n5 starts once the upgrade has finished" in following_status([loop.status()]).waiting
+    monkeypatch.setattr(following, "is_upgrading", lambda _: False)
+    assert loop.run_round() and calls[-1].member.name == "n5"
 
 
 def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypatch):
