@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import islice
 from math import inf
 from typing import Any, Protocol, cast
 
@@ -22,6 +23,7 @@ from dynamo_ray.wire.peers import Peer
 # The time between pings to coordinators on several machines, each of which may have thousands of
 # clients. A request that is late sends a ping of its own.
 SPREAD_PING_S = 2.0
+SILENT_S = 0.5  # a coordinator that has been unhealthy this long is exchanged for another
 REACH_S = 1.0  # how long to wait for a connection to one particular coordinator
 
 IsAlive = Callable[[], bool]
@@ -76,6 +78,7 @@ class Channels:
         self._ring = ring
         self._outstanding: dict[Channel, int] = dict.fromkeys(self._open.values(), 0)
         self._unhealthy: dict[Channel, IsAlive] = {}
+        self._unhealthy_since: dict[str, float] = {}
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}
         self._locality = Locality(b"%d" % turn)
@@ -138,7 +141,9 @@ class Channels:
     def _choose(self) -> Choice:
         now, locality = runtime.monotonic(), self._locality
         for name, channel in self._open.items():
-            if isinstance(channel, Peer) and channel.problem is not None:
+            is_silent = channel in self._unhealthy and not self._unhealthy[channel]()
+            is_silent = is_silent and self._unhealthy_since[name] + SILENT_S <= now
+            if is_silent or getattr(channel, "problem", None) is not None:
                 locality.on_unreachable(name, now)
         choice = locality.choose(now)
         connected = [name for name, one in self._open.items() if one.connected]
@@ -191,7 +196,9 @@ class Channels:
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
         """Return how long a ping on this channel may take, or infinity if that is not tracked."""
-        name = self._names.get(channel) if self.is_spread else None
+        # If several coordinators are late, overload is more likely than a fault.
+        is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
+        name = self._names.get(channel) if is_only_suspect else None
         return self._locality.slowest_round_trip_s(name, runtime.monotonic()) if name else inf
 
     # ---- which channel a request takes
@@ -235,8 +242,8 @@ class Channels:
             ordered = self._by_load(near, self._turn) + far
         else:
             ranked: dict[tuple[bool, bool, bool], list[Channel]] = {}
-            for channel in near + far:
-                rank = not channel.connected, channel in self._unhealthy, channel in far
+            for channel in dict.fromkeys([*near, *far, *self._spare_channels()]):
+                rank = not channel.connected, channel in self._unhealthy, channel not in near
                 ranked.setdefault(rank, []).append(channel)
             ranks = [ranked[rank] for rank in sorted(ranked)]
             ordered = [one for rank in ranks for one in self._by_load(rank, self._turn)]
@@ -246,6 +253,11 @@ class Channels:
         if len(keys) > 1 and self.for_key(keys[-1]) is not best:  # a multi-key call is not split
             return ordered
         return [best, *[one for one in ordered if one is not best]]
+
+    def _spare_channels(self) -> list[Channel]:
+        """Return two healthy channels, if necessary from those that serve only certain keys."""
+        healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
+        return list(islice(healthy, 2))  # the usual channels come first in `_names`
 
     def _by_load(self, channels: list[Channel], turn: int) -> list[Channel]:
         outstanding = self._outstanding
@@ -266,7 +278,13 @@ class Channels:
     def deprioritize(self, channel: Channel, until: IsAlive) -> None:
         """Make requests try this coordinator last, until the callback `until` returns True."""
         if channel in self._names:
+            now = runtime.monotonic()
+            if channel not in self._unhealthy:
+                self._unhealthy_since[self._names[channel]] = now
             self._unhealthy[channel] = until
+            self._locality.on_late(now)
+            if self.is_spread and self._unhealthy_since[self._names[channel]] + SILENT_S <= now:
+                asyncio.get_running_loop().call_soon(self.update)
 
     def close(self) -> None:
         self._opens = None

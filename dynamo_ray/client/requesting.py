@@ -190,10 +190,11 @@ class Request:
 
     def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
         was_blocked = asyncio.get_running_loop().time() > due + self._patience_s
-        self._patience_s = min(self._max_patience_s, 2 * self._patience_s)
+        is_early = self._patience_for(channel) > self._patience_s  # it has grown meanwhile
+        self._patience_s = self._max_patience_s  # only the first check is quick
         self._set_timer(self._check_alive)
         # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
-        if not was_blocked and not is_alive():
+        if not (was_blocked or is_early or is_alive()):
             self._pool.mark_silent(channel, is_alive)
             reached = [one for one in self._pool.ordered() if one.connected]
             self._perform(self._attempts.on_silence(channel, reached))
@@ -263,6 +264,8 @@ class Request:
             )
             self._perform(self._attempts.on_reply(refused))
         else:
+            if failure is Failure.UNSENT:  # the client may have exchanged its coordinators
+                self._attempts.add([one for one in self._pool.ordered() if one.connected])
             self._perform(self._attempts.on_failure(failure.maybe_received))
 
     def _on_deadline(self, due: float | None = None, stall_s: float = STALL_S) -> None:

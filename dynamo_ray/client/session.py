@@ -249,6 +249,7 @@ class Session:
             pause_s = min(REFRESH_S, 2 * pause_s)
             await asyncio.sleep(LOST_S)
             self._lost.clear()
+            self._channels.update()  # the refresh may wait long for silent coordinators
             if not await self._refresh() and self._is_remote:
                 self._try_nodes()
                 await self._ask_for_view(self._seed_peers.peers)

@@ -11,6 +11,7 @@ from benchmarks.machines.cores import new_model
 from benchmarks.machines.load import Load
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.core.client import locality
+from dynamo_ray.core.client.attempts import Attempts
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.errors import InvalidContextError
@@ -119,6 +120,28 @@ def test_silent_machine_delays_no_operation_by_a_tenth_of_a_second(per_s):
         load.stop()
         assert not latencies.failed
         assert 30 <= latencies.percentile_ms(100) < 100
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_request_survives_the_loss_of_all_four_coordinators_of_its_client(fault):
+    with cluster_of(9) as cluster:
+        cluster.model.wait(0.1)
+        [client] = cluster.clients.values()
+        for core, server in cluster.coordinators.items():
+            if server.record.name in client.session.channels.named():
+                getattr(core, fault)()
+        assert call(cluster, lambda one: one.get(cluster.keys[0]))[0].found
+
+
+def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch):
+    with cluster_of(3) as cluster:
+        make_busy(cluster)
+        Load(cluster, callers=30)
+        with counting(monkeypatch, Attempts, "on_silence") as resent:
+            for core in cluster.coordinators:
+                core.pause()
+            cluster.model.wait(0.19)
+        assert 0 < len(resent) <= locality.LATE_BURST
 
 
 def test_concurrent_callers_stay_in_c_at_clients_and_coordinators(monkeypatch):

@@ -83,6 +83,12 @@ class Attempts:
     def start(self) -> list[Attempt | Answered]:
         return self._try_next()
 
+    def add(self, reachable: Sequence[Any]) -> None:
+        """Try those of these coordinators next that the request has not known so far."""
+        new = [one for one in reachable if one not in self._coordinators]
+        self._coordinators += new
+        self._left[:0] = [Attempt(one, self._message) for one in new]
+
     def on_reply(self, reply: Any, request: Any = None) -> list[Attempt | Answered]:
         if self.answered:
             return []
@@ -142,11 +148,8 @@ class Attempts:
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied=True)
         self._silent.append(silent)
-        new = [one for one in reachable if one not in self._coordinators]
-        self._coordinators += new
-        self._left = [Attempt(one, self._message) for one in new] + sorted(
-            self._left, key=lambda attempt: attempt.coordinator in self._silent
-        )
+        self._left.sort(key=lambda attempt: attempt.coordinator in self._silent)
+        self.add(reachable)
         self._mark_maybe_applied()
         return self._try_next()
 

@@ -27,6 +27,9 @@ BUSY_RATE = 20
 KEEP_S = 10.0  # how long a further connection stays open after it was last needed
 SAME_DISTANCE_S = 0.0002  # zones whose round trips differ by less count as equally near
 HALF_LIFE_S = 10.0  # of the estimate of the slowest round trip
+# An overloaded coordinator looks silent too, and resent requests add to the load. So round trips
+# are trusted for only this many late requests at once, and for one more each second.
+LATE_BURST = 12
 
 
 class Choice(NamedTuple):
@@ -55,6 +58,7 @@ class Locality:
         self._slowest: dict[str, tuple[float, float]] = {}  # by zone: the round trip, and when
         self._failed_at: dict[str, float] = {}
         self._needed_at: dict[str, float] = {}
+        self._late_until = -inf  # each late request adds a second
         self._operations, self._counted_from, self._busy_at = 0, -inf, -inf
 
     def on_view(self, view: View) -> None:
@@ -76,6 +80,10 @@ class Locality:
     def on_unreachable(self, name: str, now: float) -> None:
         self._failed_at[name] = now
 
+    def on_late(self, now: float) -> None:
+        """Record that a request has left its coordinator for another."""
+        self._late_until = min(max(now, self._late_until) + 1, now + 2 * LATE_BURST)
+
     def on_needed(self, name: str, now: float) -> None:
         """Record that a request is meant for this coordinator, wherever it is."""
         self._needed_at[name] = now
@@ -87,7 +95,7 @@ class Locality:
         is_quickest = took_s < self._quickest_s.get(zone, inf)
         if is_quickest:
             self._quickest_s[zone] = took_s
-        return is_quickest
+        return self._failed_at.pop(name, None) is not None or is_quickest
 
     def on_operations(self, count: int, now: float) -> bool:
         """Count single-key operations. Return True if they have made the client busy."""
@@ -108,7 +116,8 @@ class Locality:
     def slowest_round_trip_s(self, name: str, now: float) -> float:
         """Return the longest recent time of a ping to this coordinator's zone, or else infinity."""
         zone = self._records[name].zone
-        return self._slowest_s(zone, now) if zone in self._slowest else inf
+        is_trusted = zone in self._slowest and self._late_until < now + LATE_BURST - 1
+        return self._slowest_s(zone, now) if is_trusted else inf
 
     def choose(self, now: float) -> Choice:
         self._failed_at = self._recent(self._failed_at, now - AVOID_S)
