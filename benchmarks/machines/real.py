@@ -38,6 +38,7 @@ from dynamo_ray.wire.event_loop import new_event_loop
 
 SETTLE_S, IDLE_S, LOAD_S = 4.0, 3.0, 10.0
 MAX_IDLE_TURNS = 10
+FILL_KEYS = 500  # at a time, because all processes share few cores
 REPLY_S = 180.0
 
 
@@ -86,12 +87,12 @@ def _run_processes(trial: Trial, machines: int) -> tuple[list[float], int, int]:
         view = View().with_records(_call(nodes, "start_node", folder))
         view = view.with_records(_call(coordinators, "start_coordinator", view))
         _call(members, "learn", view)
-        _call(clients, "fill", view)
         time.sleep(SETTLE_S)
         for _ in range(MAX_IDLE_TURNS):  # until the nodes' first anti-entropy is over
             idle, *_ = _watch(members, [], IDLE_S)
             if max(idle[:machines]) < 2 * fmean(idle[machines:]):
                 break
+        _call(clients[:1], "fill", view)
         _call(clients, "start_load", view, trial.clients, trial.callers)
         time.sleep(SETTLE_S)
         loaded, seconds, operations, failed = _watch(members, clients, LOAD_S)
@@ -146,7 +147,7 @@ class Program:
     """Runs the node, the coordinator or the clients of one machine."""
 
     def __init__(self, charter: Charter, secret: bytes, index: int) -> None:
-        self._charter, self._secret, self._index = charter, secret, index
+        self._charter, self._secret = charter, secret
         self._node, self._host = charter.members[index], f"127.0.1.{index + 1}"
         self._keys = keys_for(len(charter.members))
         self._callers = Callers(self._keys, bytes(VALUE_BYTES))
@@ -186,8 +187,9 @@ class Program:
 
     async def fill(self, view: View) -> None:
         client = await open_client(seeds_of(view), self._secret)
-        keys = self._keys[self._index :: len(self._charter.members)]
-        await client.put_many(dict.fromkeys(keys, bytes(VALUE_BYTES)), timeout_s=10.0)
+        for first in range(0, len(self._keys), FILL_KEYS):
+            keys = self._keys[first : first + FILL_KEYS]
+            await client.put_many(dict.fromkeys(keys, bytes(VALUE_BYTES)), timeout_s=10.0)
         await client.close()
 
     async def start_load(self, view: View, count: int, callers: int) -> None:
