@@ -17,6 +17,7 @@ from dynamo_ray.profiles import write_private
 from dynamo_ray.server.host import cores
 
 NAME_FILE = "MACHINE"
+RESTORE_SPREAD = 'if the cluster was created with --spread, add "spread": true to its CLUSTER.json'
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -44,8 +45,13 @@ def inspect(folder: Path, give_name: bool = False) -> Disk:
     return Disk(name, f"{host}/{found.st_dev}/{found.st_ino}", cores())
 
 
+def name_prefix(host: str) -> str:
+    """Return the part of a disk's name that comes from the host name."""
+    return re.sub("[^A-Za-z0-9]+", "-", host.partition(".")[0])[:40].strip("-")
+
+
 def _give_name(folder: Path) -> None:
-    host = re.sub("[^A-Za-z0-9]+", "-", socket.gethostname().partition(".")[0])[:40].strip("-")
+    host = name_prefix(socket.gethostname())
     write_private(folder / NAME_FILE, f"{host or 'm'}-{os.urandom(4).hex()}\n", overwrite=False)
     descriptor = os.open(folder, os.O_RDONLY)
     try:

@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo_ray.actors import fleet, following_store
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
+from dynamo_ray.actors.placement import short_waits
 from dynamo_ray.actors.presence import Presence
 from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.membership.following import (
@@ -74,6 +75,7 @@ class FollowingLoop:
             rest_s = min(MAX_POLL_S, (time.thread_time() - began) / CPU_SHARE)
             pause_s = max(rest_s, BUSY_POLL_S if has_acted else POLL_S)
 
+    @short_waits()  # a round that takes TAKEOVER_S restarts the time until a replacement
     def run_round(self) -> bool:
         """Run one round, and return whether it has changed the cluster."""
         if not self._leads():
@@ -130,8 +132,9 @@ class FollowingLoop:
             matters = machine in used or not is_left_empty(machine, placement.view)
             return matters and machine not in answering
 
-        machines, draining = self._presence.look(info, members, is_in_doubt)
-        seen = Observation(placement, machines, draining, {}, self._replace_after_s)
+        info = replace(info, view=placement.view)
+        machines, draining, without_disk = self._presence.look(info, members, is_in_doubt)
+        seen = Observation(placement, machines, draining, {}, self._replace_after_s, without_disk)
         if not self._follower.needs_statuses(seen):
             return seen
         # Calls to an actor that waits for its machine would pile up.

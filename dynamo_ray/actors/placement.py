@@ -15,8 +15,10 @@ import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -49,6 +51,7 @@ HEAD = "node:__internal_head__"
 FALLBACKS = 8
 TASK_S = 20.0
 INSPECT_S = 60.0  # an ordinary Ray cluster may be so busy that a worker is slow to start
+SHORT_INSPECT_S = 15.0
 CONNECT_S = 3.0
 REPROBE_S = 60.0
 CONCURRENCY = 64
@@ -73,7 +76,8 @@ def machines() -> list[Machine]:
         raise SettingsError(
             f"the Ray cluster has {len(addresses)} machines and none has the label {MACHINE};"
             " create the cluster with --spread (spread=True) to use them all, or start Ray with"
-            f" --labels={MACHINE}=NAME on each machine that should hold data"
+            f" --labels={MACHINE}=NAME on each machine that should hold data;"
+            f" {disk_names.RESTORE_SPREAD}"
         )
     by_name: dict[str, list[str]] = {}
     for node in nodes:
@@ -97,6 +101,19 @@ def has_labels() -> bool:
 _disks: dict[str, dict[str, tuple[float, Disk | None]]] = {}
 # By data directory: the result of the last discovery, through which `pinned` finds a disk.
 _found: dict[str, tuple[list[Machine], list[str]]] = {}
+_inspect_s = ContextVar("inspect_s", default=INSPECT_S)
+_FAILED = "a Ray task failed or timed out there; check its load, and that it has dynamo-ray"
+_SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one is still worth trying
+
+
+@contextmanager
+def short_waits() -> Iterator[None]:
+    """Make this thread wait only SHORT_INSPECT_S for the tasks that look at disks."""
+    token = _inspect_s.set(SHORT_INSPECT_S)
+    try:
+        yield
+    finally:
+        _inspect_s.reset(token)
 
 
 def named_disks(folder: str) -> list[Machine]:
@@ -109,14 +126,17 @@ def named_disks(folder: str) -> list[Machine]:
     return found
 
 
-def spread_machines(folder: str, copies: int = 0, dry_run: bool = False) -> list[Machine]:
+def spread_machines(
+    folder: str, copies: int = 0, dry_run: bool = False, only: Collection[str] | None = None
+) -> list[Machine]:
     """Name the new disks of a cluster created with `spread`, and return all its machines.
 
     `copies` is the number of machines that a new cluster needs. With `dry_run`, nothing is
-    written, and a new disk goes by its machine's address.
+    written, and a new disk goes by its machine's address. `only` has the ids of the Ray nodes whose
+    disks may be named (default: all).
     """
     nodes = _inspected(folder)
-    new = disks_to_name(nodes, copies)
+    new = [one for one in disks_to_name(nodes, copies) if only is None or one.id in only]
     if not dry_run:
         _inspect(folder, [one.id for one in new], give_name=True)
         return named_disks(folder)
@@ -138,7 +158,9 @@ def _inspected(folder: str) -> list[RayNode]:
     known = _disks[folder] = {n["NodeID"]: before.get(n["NodeID"], (-inf, None)) for n in nodes}
     since, draining = time.monotonic() - REPROBE_S, _draining()
     nodes = [one for one in nodes if one["NodeID"] not in draining]
-    if due := [one for one in nodes if known[one["NodeID"]][0] < since]:
+    can_wait = _inspect_s.get() == INSPECT_S
+    last = ((one, *known[one["NodeID"]]) for one in nodes)
+    if due := [one for one, at, disk in last if at < since or (can_wait and disk is _SLOW)]:
         answers = _inspect(folder, _reachable_ids(due))
         known |= {one["NodeID"]: (time.monotonic(), answers.get(one["NodeID"])) for one in due}
     return [
@@ -151,11 +173,10 @@ def _inspected(folder: str) -> list[RayNode]:
 def _inspect(folder: str, ids: Sequence[str], give_name: bool = False) -> dict[str, Disk]:
     arguments = Path(folder), give_name
     calls = {one: _on_ray_node(one, disk_names.inspect).remote(*arguments) for one in ids}
-    answers = replies(calls, INSPECT_S)
+    answers = replies(calls, _inspect_s.get())
     for one in calls.keys() - answers.keys():
         ray.cancel(calls[one], force=True)
-        why = "a Ray task failed or timed out there; check its load, and that it has dynamo-ray"
-        answers[one] = Disk(problem=why)
+        answers[one] = Disk(problem=_FAILED) if _inspect_s.get() == INSPECT_S else _SLOW
     now = time.monotonic()
     _disks.setdefault(folder, {}).update({one: (now, disk) for one, disk in answers.items()})
     return answers

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,9 +19,10 @@ import ray
 from ray._private.state import state
 
 from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, TASK_S
-from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 
@@ -38,24 +40,36 @@ class Presence:
 
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
-    ) -> tuple[dict[str, Machine], set[str]]:
-        """Return the machines that Ray reaches by name, and the names of those that it drains."""
+    ) -> tuple[dict[str, Machine], set[str], set[str]]:
+        """Return the fields `machines`, `draining` and `without_disk` of an Observation."""
         nodes = ray.nodes()  # type: ignore[no-untyped-call]
         alive = {node["NodeID"]: node for node in nodes if node["Alive"]}
         draining = {*state.get_draining_nodes()}
-        known = self._identify(info, members, alive, draining)
-        silent = self._silent(alive, [one for one in known if is_in_doubt(known[one].name)])
+        expected = _expected_disks(info, members, alive) if info.spread_dir else {}
+        known = self._identify(info, members, alive, draining, alive.keys() - expected.keys())
+        names = expected | {one: machine.name for one, machine in known.items()}
+        silent = self._silent(alive, [one for one in names if is_in_doubt(names[one])])
         present = {one: machine for one, machine in known.items() if one not in silent}
         machines = {machine.name: machine for machine in present.values()}
         staying = {machine.name for one, machine in present.items() if one not in draining}
-        return machines, machines.keys() - staying
+        reached = {name for one, name in names.items() if one not in silent}
+        return machines, machines.keys() - staying, reached - machines.keys()
 
     def _identify(
-        self, info: ClusterInfo, members: Sequence[Member], alive: RayNodes, draining: set[str]
+        self,
+        info: ClusterInfo,
+        members: Sequence[Member],
+        alive: RayNodes,
+        draining: set[str],
+        to_name: set[str],
     ) -> dict[str, Machine]:
         new = (alive[one] for one in alive.keys() - self._machines.keys() - draining)
         if not self._machines or any(_may_hold_data(node, info) for node in new):
-            self._machines |= {one: m for m in fleet.machines(info) for one in m.ray_nodes}
+            if info.spread_dir:
+                found = placement.spread_machines(info.spread_dir, only=to_name)
+            else:
+                found = fleet.machines(info)
+            self._machines |= {one: m for m in found for one in m.ray_nodes}
         self._machines = {one: m for one, m in self._machines.items() if one in alive}
         known, names = dict(self._machines), {machine.name for machine in self._machines.values()}
         # A Ray node that is draining, or cut off from this process only, has answered no probe.
@@ -72,6 +86,26 @@ class Presence:
             self._answers = probe_from_head(alive, ids) if ids else {}
             self._probed_at = time.monotonic()
         return {one for one in ids if not self._answers[one]}
+
+
+def _expected_disks(
+    info: ClusterInfo, members: Sequence[Member], alive: RayNodes
+) -> dict[str, str]:
+    """Return {Ray node id: disk name} where the address or host name is that of just one disk."""
+    by_address: defaultdict[str, set[str]] = defaultdict(set)
+    by_host: defaultdict[str, set[str]] = defaultdict(set)
+    records = info.view.nodes()
+    for member in members:
+        by_host[member.machine.rpartition("-")[0]].add(member.machine)
+        if member.node in records:
+            by_address[records[member.node].host].add(member.machine)
+    expected = {}
+    for one, node in alive.items():
+        address = node["Labels"].get(ADDRESS) or node["NodeManagerAddress"]
+        for names in (by_address[address], by_host[name_prefix(node["NodeManagerHostname"])]):
+            if len(names) == 1:
+                [expected[one]] = names
+    return expected
 
 
 def _may_hold_data(node: Mapping[str, Any], info: ClusterInfo) -> bool:

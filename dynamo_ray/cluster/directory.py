@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from dynamo_ray.actors.disk_names import NAME_FILE
+from dynamo_ray.actors.disk_names import NAME_FILE, RESTORE_SPREAD, name_in
 from dynamo_ray.cluster.arguments import (
     plain_dict,
     plain_list,
@@ -514,7 +514,7 @@ def absent_nodes(
             "start Ray on the machines that have these disks, mounted at the same path as before"
             if spread
             else f"start Ray on each with --labels={MACHINE}=NAME, where NAME is the machine's name"
-            " in this list"
+            f" in this list; {RESTORE_SPREAD}"
         )
         raise SettingsError(
             f"the data of cluster {name!r} is on the machines"
@@ -664,7 +664,9 @@ def _read(path: Path, name: str = "") -> StoredCluster:
             )
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
         port = plain_port(content.get("redis_port"))
-        spread = bool(content.get("spread"))
+        # An older release drops the key when it rewrites the file.
+        machines = {member.machine for member in charter.members} - {""}
+        spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
         follow = plain_following(content.get("follow_machines")) or 0.0
         return StoredCluster(
             path.parent, charter, known, False, memory, encrypt, port, spread, follow

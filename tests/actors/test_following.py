@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import following, following_store, presence
+from dynamo_ray.actors import fleet, following, following_store, placement, presence
+from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.directory import StartArguments, check_start, plain_following
 from dynamo_ray.core.membership.following_checks import Observation
 from dynamo_ray.core.membership.following_journal import Journal
-from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
@@ -135,8 +137,98 @@ def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypa
     monkeypatch.setattr(presence, "fleet", SimpleNamespace(machines=lambda _: found))
     monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: {i: i == "n3" for i in ids})
     info: Any = SimpleNamespace(spread_dir="")
-    machines, draining = presence.Presence().look(info, members, lambda name: name > "m2")
+    machines, draining, _ = presence.Presence().look(info, members, lambda name: name > "m2")
     assert sorted(machines) == ["m1", "m2", "m3"] and draining == {"m2"}
+
+
+class SpreadRay:
+    """A loop over `model`, in which n4's machine is gone. Tasks hang where a disk is None."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        model = self.model = Model()
+        self.nodes: list[dict[str, Any]] = []
+        self.disks: dict[str, str | None] = {}
+        model.machines.clear()
+        for name, one in [*model.actors.items()]:
+            disk, record = f"host-{name}-0123abcd", model.placement.view.nodes()[one.node]
+            model.actors[name] = replace(one, machine=disk)
+            record = replace(record, machine=disk, host=name, revision=record.revision + 1)
+            model.learn(View().with_records([record]))
+            if name != "n4":
+                model.add(disk)
+                self.join(name, f"host-{name}", disk)
+        fakes = {
+            "ray": SimpleNamespace(nodes=lambda: self.nodes, cancel=lambda *_, **__: None),
+            "state": SimpleNamespace(get_draining_nodes=dict),
+            "time": SimpleNamespace(monotonic=lambda: model.now, time=lambda: model.now),
+            "_disks": {},
+            "_found": {},
+            "_is_reachable": lambda _: True,
+            "_on_ray_node": lambda *_: SimpleNamespace(remote=lambda _, give_name: give_name),
+            "replies": self._replies,
+            "ray_nodes_of": lambda _: set(),
+            "probe_from_head": lambda _, ids: dict.fromkeys(ids, True),
+        }
+        for module in (placement, presence, following):
+            for name in fakes.keys() & vars(module).keys():
+                monkeypatch.setattr(module, name, fakes[name])
+        info = ClusterInfo(model.placement.charter, View(), [], spread_dir="data")
+        monkeypatch.setattr(fleet, "locate", lambda _: info)
+        monkeypatch.setattr(fleet, "find", lambda *_: None)
+        monkeypatch.setattr(fleet, "members", lambda *_: model.actors)
+        monkeypatch.setattr(fleet, "brief", lambda *_: model.statuses())
+        monkeypatch.setattr(fleet, "merged", lambda view, _: view)
+        [self.loop] = pool_of(model, 1, [])
+        self.loop._server.detector = SimpleNamespace(suspected={model.actors["n4"].node})
+        self.loop._observe = lambda: FollowingLoop._observe(self.loop)
+        self.loop._perform = lambda effect, _: model.perform(effect)
+
+    def join(self, address: str, host: str, disk: str | None) -> None:
+        names = {"NodeID": address, "NodeManagerAddress": address, "NodeManagerHostname": host}
+        self.nodes.append({**names, "Alive": True, "Labels": {}, "Resources": {}})
+        self.disks[address] = disk
+
+    def _replies(self, calls: dict[str, bool], timeout_s: float) -> dict[str, Disk]:
+        self.model.now += timeout_s * any(self.disks[one] is None for one in calls)
+        for one in filter(calls.get, calls):
+            self.disks[one] = "new"
+            self.model.add("new")
+        return {one: Disk(name, one) for one in calls if (name := self.disks[one]) is not None}
+
+    def run(self) -> None:
+        until = self.model.now + 500
+        while self.model.now < until:
+            self.model.now += following.POLL_S
+            self.loop._server.placement = self.model.placement
+            self.loop.run_round()
+
+
+@pytest.mark.parametrize(("address", "host"), [("n4", "other"), ("other", "host-n4.example")])
+def test_host_without_its_disk_is_neither_new_nor_replaced(monkeypatch, address, host):
+    ray = SpreadRay(monkeypatch)
+    ray.join(address, host, "")
+    ray.run()
+    assert ray.disks[address] == "" and ray.model.nodes == "n1 n2 n3 n4"
+    assert "mount the disk" in read_journal(ID).waiting[0]
+    monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: dict.fromkeys(ids, False))
+    ray.run()
+    assert "n4" not in ray.model.nodes
+
+
+def test_empty_disk_on_another_host_is_a_new_machine(monkeypatch):
+    ray = SpreadRay(monkeypatch)
+    ray.join("other", "other", "")
+    ray.run()
+    assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == "new"
+
+
+def test_worker_whose_tasks_hang_does_not_postpone_a_replacement(monkeypatch):
+    ray = SpreadRay(monkeypatch)
+    ray.join("other", "other", None)
+    ray.run()
+    assert "n4" not in ray.model.nodes
+    ray.disks["other"] = "slow"  # callers that can wait longer still try it
+    assert "slow" in [one.name for one in placement.named_disks("data")]
 
 
 def test_setting_is_validated(tmp_path):

@@ -200,6 +200,73 @@ def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_comp
     assert model.decide() == [unsent]
 
 
+def decided_but_unsent() -> tuple[Model, Effect]:
+    model = Model(3)
+    del model.machines["m3"]
+    model.add("m4")
+    model.run(REPLACE_AFTER_S)
+    [unsent] = model.decide()
+    return model, unsent
+
+
+def test_node_that_returns_before_its_replacement_is_published_is_emptied_first():
+    model, unsent = decided_but_unsent()
+    model.add("m3")
+    model.moves, model.reports["n3"] = False, {"hints": {"n1": 1}}
+    model.run()
+    assert not model.placement.view.ends and "n3 is back" in model.waiting
+    model.moves = True
+    model.run()
+    assert not model.placement.view.ends and model.statuses()["n4"]["owned"] == 16
+    model.reports.clear()
+    model.run()
+    assert model.nodes == "n1 n2 n4 n5" and not model.follower.journal.has_work
+    assert isinstance(unsent, Publish) and unsent.view.ends == model.placement.view.ends
+
+
+def test_decided_replacement_waits_while_the_node_is_heard_or_its_machine_is_back():
+    model, _ = decided_but_unsent()
+    model.reports["n1"] = {"suspected": {}}
+    assert model.decide() == [] and "have not missed it" in model.waiting
+    model.add("m3")
+    model.reports = {name: {"suspected": {"n3": 1e9}} for name in ("n1", "n2")}
+    model.reports["n3"] = {"state": "down"}
+    assert model.decide() == [] and "machine m3 is back" in model.waiting
+
+
+def test_full_disk_holds_back_only_the_moves_of_its_own_node():
+    model = Model(3)
+    model.reports["n1"] = {"state": "read-only"}
+    model.add("m4")
+    model.run()
+    assert [one["owned"] for one in model.statuses().values()] == [16, 12, 12, 8]
+    assert "not up (n1)" in model.waiting
+    model.reports.clear()
+    model.add("m5")
+    model.run()
+    before = model.statuses()
+    model.draining, model.reports["n1"] = {"m4"}, {"state": "read-only"}
+    model.run()
+    assert model.statuses()["n1"]["owned"] == before["n1"]["owned"]
+    assert model.statuses()["n4"]["owned"] < before["n4"]["owned"]
+
+
+def test_drain_does_not_wait_for_the_moves_of_other_partitions():
+    model = Model(6)
+    model.moves = False
+    model.add("m7")
+    model.run()
+    earlier, model.draining = model.placement.under_way, {"m1"}
+    model.run()
+    moves, busy = model.placement.under_way, {slot // 3 for slot in earlier}
+    free = {at for at in model.placement.ring.slots_of(b"\1" * 8) if at // 3 not in busy}
+    assert free and free <= moves.keys()
+    assert {at: one for at, one in moves.items() if at // 3 in busy} == earlier
+    model.moves = True
+    model.run()
+    assert "n1" not in model.nodes and not model.follower.journal.has_work
+
+
 def test_leader_that_hears_only_a_minority_stops_writing():
     model = Model()
     model.reports = {name: {"state": "down"} for name in ("n2", "n3")}

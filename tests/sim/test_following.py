@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.core.membership import following_checks as checks
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.following import _Round
+from dynamo_ray.core.membership.following import Publish, _Round
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
@@ -78,6 +78,38 @@ def test_new_machines_get_their_share():
         assert all(node.replica.owned for node in run.cluster.nodes[3:])
 
 
+def test_new_machine_gets_slots_while_a_disk_is_full():
+    with started(nodes=3, operations=10) as run:
+        full = run.cluster.node("n1")
+        full.computer.disk.room, full.was_full = 0, True
+        run.work()
+        assert not full.replica.lives.begun
+        run.ray.add("")
+        run.world.run(5)
+        assert run.cluster.node("n4").replica.owned and not full.placement.under_way
+        full.fill(False)
+        assert run.cluster.run(30, run.has_followed)
+        run.calm()
+        assert run.result().ok
+
+
+def test_machine_is_drained_while_a_new_one_gets_its_share():
+    with started(nodes=5, operations=10) as run:
+        heal = []
+
+        def stall_moves_and_drain() -> None:
+            if not run.cluster.node("n1").placement.under_way:
+                return run.after(0.001, stall_moves_and_drain)
+            heal.append(run.ray.split(["m6"], from_head=False))
+            run.ray.draining.add("m4")
+            return run.after(1.5, heal[0])
+
+        run.ray.add("")
+        run.after(0, stall_moves_and_drain)
+        follow_under_load(run)
+        assert heal and run.ray.ends == {run.cluster.node("n4").id: b""}
+
+
 def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
     with started(nodes=3, zones=3) as run:
         run.after(1, lambda: run.ray.power_off("m3"))
@@ -110,6 +142,42 @@ def test_leaders_that_stall_halfway_replace_a_node_once(seed):
         run.after(20, lambda: setattr(run.ray, "stall_share", 0.0))
         follow_under_load(run)
         assert replaced(run) == ["n4"]
+
+
+@pytest.mark.parametrize(
+    ("then", "seed"),
+    [
+        ("stays", 0),
+        *(
+            pytest.param(then, seed, marks=pytest.mark.slow)
+            for then in ("late publish", "lost again")
+            for seed in range(6)
+        ),
+    ],
+)
+def test_node_returns_between_the_decision_and_its_publication(then, seed, monkeypatch):
+    with started(seed) as run:
+        ray, old, perform = run.ray, run.cluster.node("n4"), run.ray._perform
+        unsent: list[Any] = []
+
+        def hold_back(*call: Any) -> None:
+            if isinstance(call[1], Publish) and call[1].view.ends and not old.up:
+                unsent.append(call)
+                ray.power_on("m4")
+                return
+            perform(*call)
+            if isinstance(call[1], Publish):
+                assert not ray.ends
+                monkeypatch.undo()
+                if then == "late publish":
+                    run.world.after(0.004 * 3**seed, None, perform, *unsent[0])
+                elif then == "lost again":
+                    run.world.after(0.004 * 3**seed, None, ray.power_off, "m4")
+
+        monkeypatch.setattr(ray, "_perform", hold_back)
+        run.after(1, lambda: ray.power_off("m4"))
+        follow_under_load(run)
+        assert unsent and replaced(run) == ["n4"]
 
 
 # ---- guards: situations in which one safeguard alone prevents a replacement

@@ -7,14 +7,16 @@ has these files for the first of four machines, with the view after the removal 
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from dynamo_ray.actors import disk_names
-from dynamo_ray.cluster.directory import do_here, keep_redis_port, read_stored
+from dynamo_ray.cluster.directory import absent_nodes, do_here, keep_redis_port, read_stored
 from dynamo_ray.core.membership.following import is_left_empty
+from dynamo_ray.core.settings import SettingsError
 
 
 @pytest.fixture
@@ -40,3 +42,16 @@ def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
     assert sorted(one.name for one in placement.ring.members) == ["n1", "n2", "n3"]
     founders = stored.charter.members
     assert [one.name for one in founders if is_left_empty(one.machine, placement.view)] == ["n4"]
+
+
+def test_spread_that_an_older_release_dropped_is_inferred_or_asked_for(folder: Path) -> None:
+    content = json.loads((folder / "CLUSTER.json").read_text())
+    del content["spread"]
+    (folder / "CLUSTER.json").write_text(json.dumps(content))
+    stored = read_stored(folder)
+    assert stored and stored.spread
+    (folder / disk_names.NAME_FILE).unlink()  # as on a head that holds no data
+    stored = read_stored(folder)
+    assert stored and not stored.spread
+    with pytest.raises(SettingsError, match='add "spread": true'):
+        absent_nodes(stored.placement([""], do_here), [], "")

@@ -12,7 +12,7 @@ that is up becomes a replacement. If no new machine has one to spare, a temporar
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
@@ -381,41 +381,83 @@ class _Round:
             if ending.heir in seen.placement.view.ends or (has_copies and not ending.heir):
                 self._update(ending=None)
                 return
-            why = checks.owners_lack_data(seen, old) or checks.owners_lack_votes(seen, old)
-            if ending.heir and why:
+            if ending.heir and (why := self._prepare_replacement(old, ending)):
                 self._waiting.append(f"the replacement of {old.name} waits, because {why}")
                 return
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
         end = View(ends={ending.node: ending.heir})
         self.effects.append(Publish(seen.placement.learn(end).view))
 
+    def _prepare_replacement(self, old: Member, ending: Ending) -> str:
+        """Return what a decided replacement waits for, and empty its node if that is back.
+
+        The decision cannot be cancelled, because a former leader may still publish it. Moving the
+        slots to the heir leads to the same ring, and loses nothing that only `old` has.
+        """
+        seen, placement = self._seen, self._seen.placement
+        if seen.is_gone(old):
+            return checks.objection(seen, old)
+        if seen.is_empty(old):
+            text = f"removed {old.name}, which came back and handed its data to its replacement"
+            self._update(ending=replace(ending, text=text))
+            return ""
+        if not seen.is_up(old):
+            return f"machine {old.machine} is back, but the node is not up"
+        heir = seen.members.get(ending.heir)
+        if heir is None or not seen.is_up(heir):
+            name = heir.name if heir else "the new node"
+            return f"it is back and {name} is not up; start or replace {name}"
+        copies = placement.ring.copies
+        busy = placement.owned(heir.node) | {slot // copies for slot in placement.under_way}
+        if slots := [at for at in placement.ring.slots_of(old.node) if at // copies not in busy]:
+            if why := checks.owners_lack_data(seen, old) or checks.owners_lack_votes(seen, old):
+                return why
+            self._move(dict.fromkeys(slots, heir.node))
+        return f"{old.name} is back, and first hands its data to {heir.name}"
+
     # ---- moves
+
+    def _move(self, receivers: Mapping[int, NodeId]) -> None:
+        wall_ms, version = int(self._wall_s * 1000), self.journal.version
+        stamp = wall_ms.to_bytes(6, "big") + version.to_bytes(8, "big")
+        view = self._seen.placement.with_transfer_requests(receivers.items(), stamp)
+        self.effects.append(Publish(view))
 
     def _balance(self) -> None:
         seen, journal, placement = self._seen, self.journal, self._seen.placement
         is_weighing = any(isinstance(effect, SetWeight) for effect in self.effects)
         if not journal.must_balance or journal.ending or is_weighing:
             return
+        copies = placement.ring.copies
+        givers = filter(seen.is_up, seen.owners)
+        drained = (one for one in givers if one.machine in seen.draining and not one.weight)
+        urgent = {partition for one in drained for partition in placement.owned(one.node)}
+        # A partition takes all its moves from one plan, which keeps its copies apart.
+        urgent -= {slot // copies for slot in placement.under_way}
         if placement.under_way:
             self._waiting.append("partitions are moving to their new owners")
-            return
+            if not urgent:
+                return
         used = [one for one in seen.members.values() if one.weight or seen.slots[one.node]]
-        away = listed(one for one in used if not seen.is_up(one))
-        held = f"partitions are not moved while nodes are not up ({away})"
-        givers = filter(seen.is_up, seen.owners)
-        is_urgent = any(one.machine in seen.draining and not one.weight for one in givers)
+        away = listed(one for one in used if not seen.is_serving(one))
+        not_up = listed(one for one in used if not seen.is_up(one))
+        held = f"partitions are not moved while nodes are not up ({away or not_up})"
         # Waiting also keeps a new node free to replace a missing one.
-        if not is_urgent and (away or journal.heir or self._expects_nodes()):
+        if not urgent and (away or journal.heir or self._expects_nodes()):
             self._waiting += [held] if away else []
             return
         plan = plan_rebalance(placement.ring)
-        up = [one.node for one in used if seen.is_up(one)]
-        if plan.under_replicated(up, placement.charter.settings.w):
-            self._waiting.append(held)
-        elif plan.moves:
-            stamp = int(self._wall_s * 1000).to_bytes(6, "big") + journal.version.to_bytes(8, "big")
-            view = placement.with_transfer_requests(plan.receivers.items(), stamp)
-            self.effects.append(Publish(view))
-            self._waiting.append("partitions are moving to their new owners")
-        else:
+        serving = {one.node for one in used if seen.is_serving(one)}
+        full = {node for node in serving if not seen.is_up(seen.members[node])}
+        ready = urgent if placement.under_way else {move.partition for move in plan.moves}
+        ready -= {slot // copies for slot, node in plan.receivers.items() if node in full}
+        # A giver must write to its disk too, and a move that is stuck holds up later ones.
+        ready -= {at // copies for at in plan.receivers if plan.before.slots[at] in full} - urgent
+        receivers = {slot: node for slot, node in plan.receivers.items() if slot // copies in ready}
+        if not plan.moves:
             self._update(must_balance=False)
+        elif receivers and not plan.under_replicated(serving, placement.charter.settings.w):
+            self._move(receivers)
+            self._waiting.append("partitions are moving to their new owners")
+        elif not_up:
+            self._waiting.append(held)

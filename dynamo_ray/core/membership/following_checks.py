@@ -34,6 +34,8 @@ class Observation:
     statuses: Mapping[str, Mapping[str, Any]]
     """The status of each node that has an actor, by name. It is "down" if there was no answer."""
     replace_after_s: float
+    without_disk: Collection[str] = ()
+    """The names of the missing machines whose hosts seem to be in Ray without their disks."""
 
     @cached_property
     def members(self) -> dict[NodeId, Member]:
@@ -78,6 +80,9 @@ class Observation:
     def is_up(self, node: Member) -> bool:
         return self.state(node) == "up"
 
+    def is_serving(self, node: Member) -> bool:
+        return self.state(node) in ("up", "read-only")
+
     def is_gone(self, node: Member) -> bool:
         return node.machine not in self.machines and self.state(node) == "down"
 
@@ -112,9 +117,18 @@ class Observation:
 
 def objection(seen: Observation, lost: Member) -> str:
     """Return the first reason not to end the node `lost`, or ""."""
-    checks = [zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
+    checks = [host_is_back, zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
     checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it, no_place]
     return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)
+
+
+def host_is_back(seen: Observation, lost: Member) -> str:
+    if lost.machine not in seen.without_disk:
+        return ""
+    return (
+        "Ray has a machine with its address or host name, on which its disk was not found; mount"
+        f" the disk, or run `dynamo-ray node replace {lost.name}` if it is lost"
+    )
 
 
 def zone_is_missing(seen: Observation, lost: Member) -> str:
