@@ -120,3 +120,10 @@ def test_totals_of_equal_latencies_have_the_effect_of_single_answers() -> None:
     together.on_latencies("get", 5, 0.002, 0.002)
     assert together.took_s == pytest.approx(singly.took_s)
     assert (together._min_rtt_s, together.size) == (singly._min_rtt_s, singly.size)
+
+
+def test_request_that_ends_because_its_coordinator_closes_is_no_sample() -> None:
+    limit = ConcurrencyLimit()
+    limit.begin(1000)
+    limit.on_answer(1000, False, float("inf"))
+    assert (limit.in_progress, limit.took_s) == (0, 0.0)

@@ -114,3 +114,23 @@ def test_speculative_mints_stay_within_their_share(wanted: list[bool]) -> None:
             spent += 1
         assert spent <= BURST + BUDGET_RATIO * (call + 1)
     assert speculation.has_budget or spent >= BURST
+
+
+def test_quick_patience_follows_pings_without_samples_and_after_a_slow_ping() -> None:
+    speculation = Speculation()
+    speculation.is_quick = True
+    speculation.on_round_trip(b"node", 0.001)
+    assert speculation.patience_s(b"node") == (0.03, 0.05)
+    speculation.on_latencies(b"node", 100, [0.001] * 100)
+    speculation.on_round_trip(b"node", 0.06)
+    assert speculation.patience_s(b"node") == (0.12, 0.18)
+
+
+def test_slow_node_that_gets_no_more_writes_is_forgiven() -> None:
+    speculation = Speculation()
+    speculation.on_mint(1, b"node", 0.0)
+    assert speculation.late(speculation.wakes_at(), lambda node: 1.0) == [1]
+    speculation.on_tick(5.0)
+    assert speculation.slow == {b"node"}
+    speculation.on_tick(11.0)
+    assert not speculation.slow

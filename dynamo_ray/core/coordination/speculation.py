@@ -67,7 +67,8 @@ class Speculation:
 
         The node must start the mint within the first. After the second, another node is tried.
         """
-        usual_s = self.p99_s(node)
+        # A slow ping leaves the node's clock reading early by as much, and with it the deadline.
+        usual_s = max(self.p99_s(node), min(DEFAULT_P99_S, self._round_trips_s.get(node, 0.0)))
         begin_s = max(QUICK_WAIT_S if self.is_quick else MIN_WAIT_S, 2 * usual_s)
         return begin_s, begin_s + max(QUICK_REPLY_S if self.is_quick else MIN_REPLY_S, usual_s)
 
