@@ -89,7 +89,7 @@ class CoordinatorServer(Member):
         self.requests = 0
         self.answers = ClientMetrics()
         self.leaving = False
-        self.extra_status: Callable[[], dict[str, Any]] = dict  # what the actor knows from Ray
+        self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
         self.redis: RedisPort | None = None
         self.nodes_support_redis = self._nodes_watch = self.allows_absolute_ttl = False
         self._fast_path = fast_path_for(self)
