@@ -14,7 +14,7 @@ from tests.cluster.conftest import FILE, HEAD, START, Machines, hosts_of
 from tests.cluster.hosts import missing, switched
 from tests.cluster.running import wait
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1500)]
 SETTING = os.environ.get("DYNAMO_RAY_FOLLOW", "20")  # "on" tests the default time
 KEYS = 500
 SMALL = "--object-store-memory=100000000"
