@@ -10,9 +10,8 @@ import pytest
 import dynamo_ray
 from dynamo_ray import profiles
 from dynamo_ray.cluster import deleting, running
-from dynamo_ray.cluster.directory import StartArguments, create_or_read, views_in
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.profiles import Profile, known_clusters, remove_profile, save_profile, starting
 from dynamo_ray.storage.disk import RealDisk
 from tests.test_directory import identity_of
@@ -82,38 +81,29 @@ def test_deletion_refuses_folder_of_other_cluster(carts: Path) -> None:
     assert (carts / "n1").exists()
 
 
-@pytest.mark.parametrize("last", ["z", "z-replacement"])
-def test_deletion_checks_all_current_machines_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: str
+def test_deletion_checks_all_machines_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from dynamo_ray.actors import fleet, placement
 
     machines = [Machine(name, "", f"192.0.2.{i}") for i, name in enumerate("xyz")]
     folder, asked = tmp_path / "far", []
-    charter = create_or_read(folder, "far", StartArguments({}, None, (), (), machines)).charter
-    view = View()
-    if last != "z":
-        new = MemberRecord(b"1", 1, bytes(8), "node", "n4", "h", 1, machine=last)
-        view = View(ends={charter.member("n3").node: new.member}).with_records([new])
+    create_or_read(folder, "far", StartArguments({}, None, (), (), machines))
     with pytest.raises(dynamo_ray.BadRequestError, match=r"machines x, y, z .*; give the address"):
         dynamo_ray.delete_cluster("far", data_dir=folder)
 
-    def do_on(machine: str, act: Any, *args: Any) -> Any:
-        if act is views_in:
-            return view.to_rows()
+    def do_on(machine: str, act: Any, *args: Any) -> None:
         asked.append((machine, act))
         if machine == away:
             raise dynamo_ray.UnavailableError(1, 0, "away")
-        return None
 
     monkeypatch.setattr(fleet, "attach_ray", lambda address: None)
     monkeypatch.setattr(placement, "do_on", do_on)
-    monkeypatch.setattr(placement, "machines", lambda: machines[:2])
-    away = last
+    away = "z"
     with pytest.raises(dynamo_ray.UnavailableError):
         dynamo_ray.delete_cluster("far", data_dir=folder, ray_address="192.0.2.9:6379")
     assert {act for _, act in asked} == {deleting.check_free} and folder.exists()
     away, asked[:] = "", []
     dynamo_ray.delete_cluster("far", data_dir=folder, ray_address="192.0.2.9:6379")
-    assert [one for one, act in asked if act is deleting.delete_nodes] == ["x", "y", last]
+    assert [one for one, act in asked if act is deleting.delete_nodes] == ["x", "y", "z"]
     assert not folder.exists()

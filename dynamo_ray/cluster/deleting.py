@@ -122,9 +122,10 @@ def _on_machines(
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
+    if not stopped.spread:
+        return stopped.machines, placement.do_on
     placement.forget_disks(str(stopped.folder))
-    found = placement.named_disks(str(stopped.folder)) if stopped.spread else placement.machines()
-    present = [one.name for one in found]
+    present = [one.name for one in placement.named_disks(str(stopped.folder))]
     stored = read_stored(stopped.folder)
     # The ring knows which of the first machines have left, and which were added.
     nodes = stored.placement(present, placement.do_on).ring.members if stored else ()
