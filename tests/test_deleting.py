@@ -107,3 +107,20 @@ def test_deletion_checks_all_machines_first(
     dynamo_ray.delete_cluster("far", data_dir=folder, ray_address="192.0.2.9:6379")
     assert [one for one, act in asked if act is deleting.delete_nodes] == ["x", "y", "z"]
     assert not folder.exists()
+
+
+def test_spread_cluster_is_not_deleted_on_the_disks_of_another_with_the_same_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from dynamo_ray.actors import fleet, placement
+
+    machines = [Machine(name, "", "") for name in ("x", "y", "z", "added", "foreign")]
+    folder = tmp_path / "far"
+    charter = create_or_read(folder, "far", StartArguments({}, None, (), (), machines[:3])).charter
+    identity_of(tmp_path / "added", "n1", cluster_id=charter.cluster_id)
+    identity_of(tmp_path / "foreign", "n1")
+    monkeypatch.setattr(fleet, "attach_ray", lambda address: None)
+    monkeypatch.setattr(placement, "named_disks", lambda folder: machines)
+    monkeypatch.setattr(placement, "do_on", lambda on, act, _, *args: act(tmp_path / on, *args))
+    stopped = deleting.StoppedCluster(charter, folder, ("x", "y", "z"), True)
+    assert deleting._on_machines(stopped, "192.0.2.9:6379")[0] == ["added", "x", "y", "z"]

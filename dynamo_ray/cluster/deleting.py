@@ -125,11 +125,30 @@ def _on_machines(
     if not stopped.spread:
         return stopped.machines, placement.do_on
     placement.forget_disks(str(stopped.folder))
-    present = [one.name for one in placement.named_disks(str(stopped.folder))]
+    present = [
+        one.name
+        for one in placement.named_disks(str(stopped.folder))
+        if not placement.do_on(one.name, is_foreign, stopped.folder, stopped.charter.cluster_id)
+    ]
     stored = read_stored(stopped.folder)
     # The ring knows which of the first machines have left, and which were added.
     nodes = stored.placement(present, placement.do_on).ring.members if stored else ()
     return sorted({*present, *(node.machine for node in nodes)}), placement.do_on
+
+
+def is_foreign(folder: Path, cluster_id: bytes) -> bool:
+    """True if `folder` holds nodes of another cluster, and none that is known to be of this one."""
+    clusters = set(map(_cluster_of, node_folders(folder))) - {None}
+    return bool(clusters) and cluster_id not in clusters
+
+
+def _cluster_of(node: Path) -> bytes | None:
+    """Return the id of a node directory's cluster, or None if its identity cannot be read."""
+    disk, identity = RealDisk(node, create=False), None
+    with suppress(StorageError):
+        identity = identities.load(disk)
+    disk.close()
+    return None if identity is None else identity.cluster_id
 
 
 def check_free(folder: Path) -> None:
@@ -139,14 +158,8 @@ def check_free(folder: Path) -> None:
 
 def delete_nodes(folder: Path, cluster_id: bytes) -> None:
     """Delete a cluster's node directories on this machine. Raises ClusterExistsError if in use."""
-    nodes = []
-    for node in node_folders(folder):  # including those of removed nodes
-        disk, identity = RealDisk(node, create=False), None
-        with suppress(StorageError):  # a directory with an unreadable identity is deleted, too
-            identity = identities.load(disk)
-        disk.close()
-        if identity is None or identity.cluster_id == cluster_id:
-            nodes.append(node)
+    # This includes the directories of removed nodes, and those with an unreadable identity.
+    nodes = [node for node in node_folders(folder) if _cluster_of(node) in (None, cluster_id)]
     with _locked(nodes):
         for node in nodes:
             try:
