@@ -39,7 +39,7 @@ class Fake(NodeChanges):
         self.moved = 0
         self.installed = {"installed": "0.6.0", "installed_level": LATEST}
         patch.setattr(fleet, "locate", lambda name: None)
-        patch.setattr(fleet, "machines", lambda info: machines[1:])
+        patch.setattr("dynamo_ray.actors.presence.machines_for_node", lambda *_: machines[1:])
         patch.setattr(pool, "reconcile", lambda name: None)
         patch.setattr(placement, "do_on", self._do_on)
         patch.setattr(node_changes, "observe", self._observe)

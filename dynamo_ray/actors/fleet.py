@@ -95,13 +95,8 @@ class ClusterInfo:
         return [f"{record.host}:{record.port}" for record in records]
 
 
-def machines(info: ClusterInfo) -> list[Machine]:
-    """Return the machines that can hold a cluster's data and that answer. Names new disks."""
-    return placement.spread_machines(info.spread_dir) if info.spread_dir else placement.machines()
-
-
 def known_machines(info: ClusterInfo) -> list[Machine]:
-    """Return the same as `machines`, but leave out new disks instead of naming them."""
+    """Return the machines that can hold a cluster's data and that answer, without new disks."""
     return placement.named_disks(info.spread_dir) if info.spread_dir else placement.machines()
 
 

@@ -182,14 +182,6 @@ def _inspect(folder: str, ids: Sequence[str], give_name: bool = False) -> dict[s
     return answers
 
 
-def machine_name(ray_node: Mapping[str, Any], spread_dir: str) -> str:
-    """Return the machine name of an entry of `ray.nodes()` without a probe, or "" if unknown."""
-    if not spread_dir:
-        return str(ray_node["Labels"].get(MACHINE, ""))
-    _, disk = _disks.get(spread_dir, {}).get(ray_node["NodeID"], (0.0, None))
-    return disk.name if disk else ""
-
-
 def _draining() -> set[str]:
     """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
     return {*state.get_draining_nodes()}

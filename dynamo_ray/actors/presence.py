@@ -42,8 +42,7 @@ class Presence:
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
         """Return the fields `machines`, `draining` and `without_disk` of an Observation."""
-        nodes = ray.nodes()  # type: ignore[no-untyped-call]
-        alive = {node["NodeID"]: node for node in nodes if node["Alive"]}
+        alive = _alive()
         draining = {*state.get_draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}
         known = self._identify(info, members, alive, draining, alive.keys() - expected.keys())
@@ -68,7 +67,7 @@ class Presence:
             if info.spread_dir:
                 found = placement.spread_machines(info.spread_dir, only=to_name)
             else:
-                found = fleet.machines(info)
+                found = fleet.known_machines(info)
             self._machines |= {one: m for m in found for one in m.ray_nodes}
         self._machines = {one: m for one, m in self._machines.items() if one in alive}
         known, names = dict(self._machines), {machine.name for machine in self._machines.values()}
@@ -86,6 +85,25 @@ class Presence:
             self._answers = probe_from_head(alive, ids) if ids else {}
             self._probed_at = time.monotonic()
         return {one for one in ids if not self._answers[one]}
+
+
+def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
+    """Return the machines on which a command may start a node, and name the new disks.
+
+    An empty directory is no new disk where the missing disk of one of `staying` is expected.
+    """
+    known = fleet.known_machines(info)
+    if not info.spread_dir:
+        return known
+    alive, found = _alive(), {machine.name for machine in known}
+    expected = _expected_disks(info, staying, alive)
+    unmounted = {one for one, disk in expected.items() if disk not in found}
+    return placement.spread_machines(info.spread_dir, only=alive.keys() - unmounted)
+
+
+def _alive() -> RayNodes:
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    return {node["NodeID"]: node for node in nodes if node["Alive"]}
 
 
 def _expected_disks(

@@ -174,12 +174,14 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | None:
-    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors import fleet, presence
 
     used = [member.machine for member in placement.ring.members]
     if not any(used):
         return None
-    present = fleet.machines(fleet.locate(placement.charter.name))
+    lost = replaced.machine if replaced else None
+    staying = [member for member in placement.ring.members if member.machine != lost]
+    present = presence.machines_for_node(fleet.locate(placement.charter.name), staying)
     if not present:
         raise BadRequestError(
             f"cannot add a node to cluster {placement.charter.name!r}, because no machine that can"

@@ -15,6 +15,7 @@ from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.directory import StartArguments, check_start, plain_following
+from dynamo_ray.cluster.node_changes import _pick_machine
 from dynamo_ray.core.membership.following_checks import Observation
 from dynamo_ray.core.membership.following_journal import Journal
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
@@ -134,7 +135,7 @@ def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypa
     found = [Machine("m1", "z0", "", ray_nodes=("n1",))]
     monkeypatch.setattr(presence, "ray", SimpleNamespace(nodes=lambda: nodes))
     monkeypatch.setattr(presence, "state", SimpleNamespace(get_draining_nodes=lambda: {"n2": 0}))
-    monkeypatch.setattr(presence, "fleet", SimpleNamespace(machines=lambda _: found))
+    monkeypatch.setattr(presence, "fleet", SimpleNamespace(known_machines=lambda _: found))
     monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: {i: i == "n3" for i in ids})
     info: Any = SimpleNamespace(spread_dir="")
     machines, draining, _ = presence.Presence().look(info, members, lambda name: name > "m2")
@@ -213,6 +214,16 @@ def test_host_without_its_disk_is_neither_new_nor_replaced(monkeypatch, address,
     monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: dict.fromkeys(ids, False))
     ray.run()
     assert "n4" not in ray.model.nodes
+
+
+def test_node_commands_use_a_host_without_its_disk_only_to_replace_its_node(monkeypatch):
+    ray = SpreadRay(monkeypatch)
+    ray.join("n4", "host-n4", "")
+    _pick_machine(ray.model.placement, None)
+    _pick_machine(ray.model.placement, ray.model.actors["n1"])
+    assert ray.disks["n4"] == ""
+    _pick_machine(ray.model.placement, ray.model.actors["n4"])
+    assert ray.disks["n4"] == "new"
 
 
 def test_empty_disk_on_another_host_is_a_new_machine(monkeypatch):
