@@ -39,7 +39,7 @@ class ZonedNetwork(Network):
 
 
 class CoreStream(Stream):
-    """One end of a connection, which leaves it to its core when to read and to write."""
+    """A connection endpoint whose reads and writes are scheduled by its virtual core."""
 
     process: Core
     other: CoreStream

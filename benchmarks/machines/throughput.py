@@ -93,7 +93,7 @@ def grown(trial: Trial) -> None:
 
 
 def dead(trial: Trial) -> None:
-    """One machine is dead, with its node, its coordinator and its clients"""
+    """Throughput while one machine's node, coordinator and clients are dead"""
     print_head("machines", "dead", *COLUMNS, "of the throughput")
     for machines in trial.sizes(24):
         with new_model(trial.seed) as model:

@@ -1,4 +1,4 @@
-"""What all sections share: the options of a run, and the printing of tables."""
+"""The options of a run and the printing of tables, shared by all sections."""
 
 from __future__ import annotations
 

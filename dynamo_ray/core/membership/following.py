@@ -74,7 +74,9 @@ def _id_of(*names: str) -> NodeId:
 
 
 class Follower:
-    """One coordinator's part in following. `now` is always its monotonic time in seconds.
+    """Decides, in one coordinator, which nodes to add, drain or replace as machines change.
+
+    `now` is always that coordinator's monotonic time in seconds.
 
     A journal that a method returns counts only once it is written and passed to `on_journal`.
     """

@@ -24,7 +24,7 @@ MAX_NAMES = 4
 
 @dataclass(frozen=True)
 class Observation:
-    """What Ray and the storage nodes report at one time."""
+    """The state of the machines and storage nodes, as Ray and those nodes report it."""
 
     placement: Placement
     machines: Mapping[str, Machine]

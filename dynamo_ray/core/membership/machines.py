@@ -39,7 +39,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """What a Ray node finds at the path of the data directory."""
+    """The result of inspecting the data directory from one Ray node."""
 
     name: str = ""
     identity: str = ""  # equal for Ray nodes that see the same directory on the same host
