@@ -18,10 +18,7 @@ from dynamo_ray.client.rows import Row
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.native import module
 
-# How long a coordinator's operations are batched after its pipeline was full, and after at least
-# MIN_BATCH of them were late or refused together. Batches relieve an overloaded coordinator.
-FULL_S, OVERLOADED_S = 0.1, 2.0
-MIN_BATCH = 4
+FULL_S = 0.1  # how long a coordinator's operations are batched after its pipeline was full
 MAX_VALUE_BYTES = 16 * 1024  # larger values need the slow path's flow control
 
 
@@ -49,11 +46,6 @@ class KeyedSenders:
         elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:
             return None
         return sender.submit(row, options, is_exact)
-
-    def on_handed_over(self, channel: Channel, count: int) -> None:
-        """Record that the slow path has taken over `count` operations from a channel's sender."""
-        if count >= MIN_BATCH:
-            self._batched_until[channel] = runtime.monotonic() + OVERLOADED_S
 
     def _is_batching(self, channel: Channel | None) -> bool:
         now, until = runtime.monotonic(), self._batched_until

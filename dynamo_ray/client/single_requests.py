@@ -189,8 +189,11 @@ class SingleRequests:
             self._traffic.on_latencies(*latencies)
             self._set_timeouts(sender)
             session.channels.on_operations(count)
-        if sender.waiting and sender.sent_at + hedge_s(session, channel) <= runtime.monotonic():
-            self._hand_over(connection)
+        if sender.waiting:
+            # The coordinator may be near, and its nodes far away.
+            patience_s = min(HEDGE_S, self._traffic.quickest_s + hedge_s(session, channel))
+            if sender.sent_at + patience_s <= runtime.monotonic():
+                self._hand_over(connection)
         sender.is_used = bool(count or sender.waiting or sender.has_loan)
         if not sender.is_used:
             del self._polled[connection]
@@ -213,7 +216,6 @@ class SingleRequests:
         if not sender.waiting:
             return
         channel = self._channels[connection]
-        self._keyed.on_handed_over(channel, sender.waiting)
         # Detach all first, because a retry may close connections, which calls this method again.
         for pending in list(iter(sender.detach, None)):
             self._resume_one(connection, channel, pending)

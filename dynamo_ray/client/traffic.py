@@ -80,6 +80,11 @@ class FlowControl:
         return self._window.share
 
     @property
+    def quickest_s(self) -> float:
+        """The shortest time that a request has taken."""
+        return self._window.quickest_s
+
+    @property
     def retry_after_s(self) -> float:
         """The seconds to wait before a retry after overload, estimated from recent queueing."""
         return max(MIN_RETRY_S, round(self._waited_s, 1))

@@ -144,8 +144,9 @@ def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch)
         assert 0 < len(resent) <= locality.LATE_BURST
 
 
-def test_concurrent_callers_stay_in_c_at_clients_and_coordinators(monkeypatch):
-    with cluster_of(6, 2, between_zones_s=0.005) as cluster:
+@pytest.mark.parametrize("trip_s", [0.005, 0.04])
+def test_concurrent_callers_stay_in_c_at_clients_and_coordinators(monkeypatch, trip_s):
+    with cluster_of(6, 2, between_zones_s=trip_s) as cluster:
         make_busy(cluster)
         load = Load(cluster, callers=12)
         with (
@@ -153,7 +154,7 @@ def test_concurrent_callers_stay_in_c_at_clients_and_coordinators(monkeypatch):
             counting(monkeypatch, Coordinator, "on_begun") as at_coordinators,
         ):
             latencies = load.record()
-            cluster.model.wait(0.35)  # several ticks, each of which ends a lease
+            cluster.model.wait(70 * trip_s)  # several ticks, each of which ends a lease
         load.stop()
         assert latencies.count > 1000 and not latencies.failed
         assert len(at_clients) + len(at_coordinators) < latencies.count / 20

@@ -37,6 +37,10 @@ class CongestionWindow:
     def share(self) -> int:
         return int(self.size / SHARES)
 
+    @property
+    def quickest_s(self) -> float:
+        return self._min_rtt_s
+
     def patience_s(self, now: float) -> float:
         return self._patience_s * exp2((self._answered_at - now) / HALF_LIFE_S)
 
