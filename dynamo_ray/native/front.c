@@ -158,6 +158,9 @@ static int front_traverse(Front *front, visitproc visit, void *arg) {
             Py_VISIT(req->handle);
             Py_VISIT(req->client);
         }
+    const Backlog *backlogs[] = {&front->backlog, &front->for_python};
+    for (int i = 0; i < 2; i++)
+        for (Waiting *one = backlogs[i]->first; one != NULL; one = one->next) Py_VISIT(one->client);
     Py_VISIT(front->lease.handler);
     Py_VISIT(front->answers);
     Py_VISIT(front->clock);
@@ -169,6 +172,8 @@ static int front_traverse(Front *front, visitproc visit, void *arg) {
 static int front_clear(Front *front) {
     free_list(front, &front->open);
     free_list(front, &front->handover);
+    while (front->backlog.count) free_waiting(backlog_pop(&front->backlog));
+    while (front->for_python.count) free_waiting(backlog_pop(&front->for_python));
     for (size_t i = 0; i < front->peer_count; i++) {
         Py_CLEAR(front->peers[i].connection);
         Py_CLEAR(front->peers[i].link);
@@ -227,6 +232,9 @@ static PyMethodDef front_methods[] = {
      "Hand requests that need a retry or time-out before the next tick over to the slow path."},
     {"hand_over_late_mints", (PyCFunction)front_hand_over_late_mints, METH_VARARGS,
      "Hand puts whose mint will be overdue by the given time over to the slow path."},
+    {"take_waiting", (PyCFunction)front_take_waiting, METH_O,
+     "Return (connection, payload) of a request from the backlog that needs Python, or that "
+     "arrived before the given time. Return None if there is none."},
     {"end", (PyCFunction)front_end, METH_NOARGS,
      "Send the buffered messages. Return (answers, requests for the slow path), or None."},
     {"mint_latencies", (PyCFunction)front_mint_latencies, METH_NOARGS,
@@ -244,6 +252,8 @@ static PyMemberDef front_members[] = {
      "The number of requests that still await a node's reply."},
     {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY,
      "The number of requests whose client has no answer yet."},
+    {"waiting", T_PYSSIZET, offsetof(Front, backlog.count), READONLY,
+     "The number of requests in the backlog."},
     {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Front, min_timeout_to_wait_s), 0,
      "The shortest time-out with which a quorum read waits for more than a majority of replies."},
     {"deletes", T_ULONGLONG, offsetof(Front, deletes), READONLY,

@@ -32,6 +32,7 @@ typedef struct {
      * `late_s` seconds. core/coordination/speculation.py computes both. */
     double start_s, late_s;
     bool is_open;
+    bool is_slow;   /* the slow path must choose another node to mint */
     uint32_t mints; /* mints since the last report; `rtt_s` has the first latencies */
     float rtt_s[MAX_SAMPLES];
 } Peer;
@@ -94,6 +95,22 @@ typedef struct {
     Pending *first, *last;
 } List;
 
+/* A request that has not been started. */
+typedef struct Waiting {
+    struct Waiting *next;
+    Link *client;
+    int64_t keys;
+    double since;
+    size_t size;
+    uint8_t payload[];
+} Waiting;
+
+typedef struct {
+    Waiting *first, *last;
+    Py_ssize_t count;
+    int64_t keys;
+} Backlog;
+
 /* The kinds of requests that are counted separately: gets, puts and gets of exact keys. */
 enum { REQUEST_KINDS = 3 };
 
@@ -125,7 +142,9 @@ typedef struct {
     Lease *lease;      /* NULL outside a lease */
     PyObject *handler; /* the Python object that lent the coordinator */
     double max_timeout_s;
-    bool must_report; /* the state machine must learn of every request when the lease ends */
+    /* The requests of which the state machine must learn when the lease ends. */
+    bool must_report_all, must_report_weighted;
+    bool has_skipped; /* some link has frames for Python */
     Totals totals[REQUEST_KINDS];
     Link *answered; /* the list of clients with buffered answers; all are borrowed */
 } FrontLease;
@@ -159,7 +178,8 @@ typedef struct {
     Merge merge;
     Buffer body, seals;
     FrontLease lease;
-    int64_t unreported, unreported_weight; /* of the unanswered requests without a handle */
+    int64_t unreported, unreported_weight, small_keys; /* of unanswered requests without a handle */
+    Backlog backlog, for_python; /* the second has those that a lease could not start */
 } Front;
 
 extern PyTypeObject FrontType;
@@ -317,6 +337,20 @@ int on_fetched_exact(const Front *front, Group *group, uint32_t owner, Slice pay
 /* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
 bool encode_exact_answer(Buffer *out, const Pending *req);
 PyObject *exact_answer_columns(const Pending *req);
+
+/* ---- front_backlog.c */
+
+/* Copy a request. Returns NULL on error. */
+Waiting *new_waiting(Link *client, Slice payload, int64_t keys, double now);
+void free_waiting(Waiting *one);
+
+void backlog_append(Backlog *backlog, Waiting *one);
+
+/* Remove the first request of a backlog that is not empty. */
+Waiting *backlog_pop(Backlog *backlog);
+
+/* The method of the Python type. */
+PyObject *front_take_waiting(Front *front, PyObject *before);
 
 /* ---- front_lease.c */
 

@@ -8,11 +8,21 @@
  * handle ends the lease, so under steady load each lease would otherwise cut short the next. */
 #include "front.h"
 
+enum { BUSY_REQUESTS = 64 };
+
+/* Return whether to leave a client's frame for Python, and continue with the frames behind it.
+ * Otherwise each ping or retry would take those along, and slow a busy coordinator down. */
+static bool may_skip(const Front *front, const Link *link, Slice payload) {
+    return link->index < 0 && !link->is_local && payload.size <= PREVIEW_BYTES &&
+           front->unreported + front->backlog.count >= BUSY_REQUESTS;
+}
+
 static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {
     Front *front = (Front *)link->path;
     if (link->index >= 0)
         return (size_t)link->index < front->peer_count &&
                find_call(&front->peers[link->index].calls, call) != NULL;
+    if (may_skip(front, link, payload)) return true;
     if (kind != CLIENT_EXACT) return kind == CLIENT_GET || kind == CLIENT_PUT;
     if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size);
@@ -34,14 +44,16 @@ static int acquire(Link *link) {
 /* ---- requests from clients */
 
 static bool read_allowance(Link *link) {
-    long long weight, requests, reply_bytes, small, small_weight;
+    long long terms[7];
     if (link->allowance.is_known) return true;
     assert(!link->lease->has_guests);
     PyObject *result = PyObject_CallMethod(link->handler, "allowance", NULL);
-    bool ok = result != NULL && PyArg_Parse(result, "(LLLLL)", &weight, &requests, &reply_bytes,
-                                            &small, &small_weight);
+    bool ok = result != NULL && PyArg_Parse(result, "(LLLLLLL)", terms, terms + 1, terms + 2,
+                                            terms + 3, terms + 4, terms + 5, terms + 6);
     Py_XDECREF(result);
-    if (ok) link->allowance = (Allowance){true, weight, requests, reply_bytes, small, small_weight};
+    if (ok)
+        link->allowance =
+            (Allowance){true, terms[0], terms[1], terms[2], terms[3], terms[4], terms[5], terms[6]};
     return ok;
 }
 
@@ -49,26 +61,44 @@ static bool read_allowance(Link *link) {
 static void count_unreported(Front *front, Pending *req, int sign) {
     front->unreported += sign;
     front->unreported_weight += sign * (int64_t)req->weight;
-    if (req->weight == 0) req->client->small_requests += sign;
-    assert(front->unreported >= 0 && req->client->small_requests >= 0);
+    int64_t small_keys = req->weight == 0 ? sign * (int64_t)req->count : 0;
+    front->small_keys += small_keys;
+    req->client->small_keys += small_keys;
+    assert(front->unreported >= 0 && req->client->small_keys >= 0);
 }
 
-/* Start the request in `payload`. Returns 1 if started, 0 if Python must do it, and -1 on error. */
-static int start_request(Front *front, Link *link, Slice payload) {
+/* Return whether a small request must wait. */
+static bool is_full(const Front *front, const Allowance *allowance) {
+    return front->unreported >= allowance->requests ||
+           front->small_keys >= allowance->all_small_keys;
+}
+
+/* Start the request in `payload`, or add it to the backlog if it `is_new`. Returns 1 if done, 0 if
+ * Python must do it, and -1 on error. */
+static int start_request(Front *front, Link *link, Slice payload, bool is_new) {
     FrontLease *lease = &front->lease;
     const Allowance *allowance = &link->allowance;
     const ClientRequest *request = &front->parsed;
     if (!read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size)) return 0;
     double expires = (double)request->expires_ms / 1000, latest = front->now + lease->max_timeout_s;
     if (front->now >= expires) return 0;
-    int64_t weight = (int64_t)weight_of(request);
-    bool is_small = request->count == 1 && weight <= allowance->small_weight &&
-                    link->small_requests < allowance->small_requests;
-    bool has_room = front->unreported < allowance->requests &&
-                    (is_small || front->unreported_weight + weight <= allowance->weight);
+    int64_t weight = (int64_t)weight_of(request), keys = (int64_t)request->count;
+    bool is_small = weight <= keys * allowance->small_weight &&
+                    link->small_keys + keys <= allowance->small_keys;
+    bool has_room = is_small ? !is_full(front, allowance) && !(is_new && front->backlog.count)
+                             : front->unreported < allowance->requests &&
+                                   front->unreported_weight + weight <= allowance->weight;
+    if (!has_room && is_small && !link->is_local && front->backlog.keys < allowance->backlog_keys) {
+        Waiting *waiting = new_waiting(link, payload, keys, front->now);
+        if (waiting != NULL) backlog_append(&front->backlog, waiting);
+        return waiting != NULL ? 1 : -1;
+    }
     /* A guest can neither borrow a link nor report a request, so none may be left to it. */
-    if (!has_room || link->is_local) lease->must_report = true;
-    if (!has_room) return 0;
+    if (link->is_local) lease->must_report_all = true;
+    if (!has_room) {
+        lease->must_report_weighted = true;
+        return 0;
+    }
     Pending *req = prepare(front);
     if (req == NULL) return PyErr_Occurred() ? -1 : 0;
     req->call = request->call;
@@ -82,6 +112,23 @@ static int start_request(Front *front, Link *link, Slice payload) {
     count_unreported(front, req, 1);
     start_pending(front, req);
     return 1;
+}
+
+/* Start requests from the backlog while there is room. Returns false on error. */
+static bool start_waiting(Front *front) {
+    while (front->backlog.count) {
+        Link *client = front->backlog.first->client;
+        int rc = borrow_link(client);
+        if (rc < 0 || (rc == 1 && !read_allowance(client))) return false;
+        const Allowance *allowance = &client->allowance;
+        if (rc == 1 && allowance->backlog_keys && is_full(front, allowance)) break;
+        Waiting *one = backlog_pop(&front->backlog);
+        if (rc == 1) rc = start_request(front, client, (Slice){one->payload, one->size}, false);
+        if (rc == 1) free_waiting(one);
+        else backlog_append(&front->for_python, one);
+        if (rc < 0) return false;
+    }
+    return true;
 }
 
 bool report_request(Front *front, Pending *req) {
@@ -146,7 +193,8 @@ int answer_in_lease(Front *front, Pending *req) {
 /* ---- the functions of FastPath */
 
 static bool needs_python(const Front *front) {
-    return front->handover.first != NULL || PyList_GET_SIZE(front->answers) > 0;
+    return front->handover.first != NULL || PyList_GET_SIZE(front->answers) > 0 ||
+           front->for_python.count;
 }
 
 static Py_ssize_t receive(Link *link, Slice chunk) {
@@ -159,8 +207,13 @@ static Py_ssize_t receive(Link *link, Slice chunk) {
     if (link->index < 0 && !read_allowance(link)) return -1;
     while (rc == 1 && (payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr) {
         rc = link->index < 0
-                 ? start_request(front, link, payload)
+                 ? start_request(front, link, payload, true)
                  : handle_reply(front, &front->peers[link->index], payload.ptr, payload.size);
+        if (rc == 0 && may_skip(front, link, payload)) {
+            Slice frame = {chunk.ptr + handled, FRAME_HEAD + payload.size};
+            front->lease.has_skipped = true;
+            rc = append_bytes(&link->skipped, frame);
+        }
         if (rc == 1) handled += FRAME_HEAD + payload.size;
     }
     if (needs_python(front)) link->lease->must_end = true;
@@ -170,7 +223,8 @@ static Py_ssize_t receive(Link *link, Slice chunk) {
 /* Messages for a node whose socket is not borrowed stay buffered, and `end` sends them. */
 static bool flush(PyObject *path, Lease *lease) {
     Front *front = (Front *)path;
-    bool ok = true;
+    bool ok = start_waiting(front);
+    if (needs_python(front) || front->lease.has_skipped) lease->must_end = true;
     for (size_t i = 0; ok && i < front->peer_count; i++) {
         Peer *peer = &front->peers[i];
         if (!peer->is_open) continue;
@@ -193,9 +247,9 @@ static bool flush(PyObject *path, Lease *lease) {
     return true;
 }
 
-static bool report_unanswered(Front *front, List *list) {
+static bool report_unanswered(Front *front, List *list, bool all) {
     for (Pending *req = list->first; req != NULL; req = req->next)
-        if (!req->is_answered && !report_request(front, req)) return false;
+        if (!req->is_answered && (all || req->weight) && !report_request(front, req)) return false;
     return true;
 }
 
@@ -211,9 +265,11 @@ static bool release(PyObject *path) {
     PyObject *result = NULL;
     front->lease = (FrontLease){0};
     assert(lease.answered == NULL); /* `flush` has run */
-    if (!lease.must_report || front->unreported == 0 ||
-        (report_unanswered(front, &front->open) && report_unanswered(front, &front->handover))) {
-        assert(!lease.must_report || front->unreported == 0);
+    bool all = lease.must_report_all;
+    if (!(all ? front->unreported : lease.must_report_weighted && front->unreported_weight) ||
+        (report_unanswered(front, &front->open, all) &&
+         report_unanswered(front, &front->handover, all))) {
+        assert(!all || front->unreported == 0);
         result = PyObject_CallMethod(lease.handler, "take_back", "NNN",
                                      totals_tuple(&lease.totals[0]), totals_tuple(&lease.totals[1]),
                                      totals_tuple(&lease.totals[2]));

@@ -67,12 +67,14 @@ bool flush_peers(Front *front) {
     return ok;
 }
 
-/* connect(index, connection or None, start_s, late_s, link=None): see Peer. */
+/* connect(index, connection or None, start_s, late_s, link=None, is_slow=False): see Peer. */
 PyObject *front_connect(Front *front, PyObject *args) {
     unsigned int pos;
     PyObject *connection, *link = Py_None;
     double start_s, late_s;
-    if (!PyArg_ParseTuple(args, "IOdd|O", &pos, &connection, &start_s, &late_s, &link)) return NULL;
+    int is_slow = false;
+    if (!PyArg_ParseTuple(args, "IOdd|Op", &pos, &connection, &start_s, &late_s, &link, &is_slow))
+        return NULL;
     if (pos >= 1 << 16) {
         PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
         return NULL;
@@ -93,6 +95,7 @@ PyObject *front_connect(Front *front, PyObject *args) {
     Py_XSETREF(peer->link, Py_IS_TYPE(link, &LinkType) ? (Link *)Py_NewRef(link) : NULL);
     peer->start_s = start_s;
     peer->late_s = late_s;
+    peer->is_slow = is_slow;
     Py_RETURN_NONE;
 }
 

@@ -99,6 +99,7 @@ Pending *prepare(Front *front) {
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &front->routes[front->used_routes[g]];
         bool is_fast = quorum <= (writes && !request->is_strict ? route->copies : route->owners);
+        if (writes && front->peers[route->nodes[0]].is_slow) return NULL;
         for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->owners); i++)
             is_fast = open_peer(front, &front->peers[route->nodes[i]]);
         if (!is_fast) return NULL;

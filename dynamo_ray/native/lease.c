@@ -92,17 +92,24 @@ static bool pass_to_python(Link *link, Slice input) {
     return result != NULL;
 }
 
+static bool pass_buffer(Link *link, Buffer *input) {
+    bool ok = pass_to_python(link, (Slice){input->ptr, input->size});
+    PyMem_Free(input->ptr);
+    *input = (Buffer){0};
+    return ok;
+}
+
 /* Also preserves an exception that was set before. */
 bool lease_end(Lease *lease) {
     FirstError error = {NULL, NULL, NULL};
     keep_error(&error);
-    Py_ssize_t links = PyList_GET_SIZE(lease->links);
-    if (links) lease->ends++;
     lease->has_guests = false;
     for (Py_ssize_t i = 0; i < lease->held_count; i++) {
         HeldPath held = lease->held[i];
         if (held.ops->flush != NULL && !held.ops->flush(held.path, lease)) keep_error(&error);
     }
+    Py_ssize_t links = PyList_GET_SIZE(lease->links); /* a flush may have borrowed more */
+    if (links) lease->ends++;
     /* Return the sockets first, because releasing a fast path may send messages. */
     for (Py_ssize_t i = 0; i < links; i++) {
         Link *link = (Link *)PyList_GET_ITEM(lease->links, i);
@@ -116,9 +123,8 @@ bool lease_end(Lease *lease) {
     }
     for (Py_ssize_t i = 0; i < links; i++) {
         Link *link = (Link *)PyList_GET_ITEM(lease->links, i);
-        if (!pass_to_python(link, (Slice){link->input.ptr, link->input.size})) keep_error(&error);
-        PyMem_Free(link->input.ptr);
-        link->input = (Buffer){0};
+        if (!pass_buffer(link, &link->skipped)) keep_error(&error);
+        if (!pass_buffer(link, &link->input)) keep_error(&error);
     }
     if (links && PyList_SetSlice(lease->links, 0, links, NULL)) keep_error(&error);
     lease->must_end = false;
@@ -238,6 +244,7 @@ static void link_dealloc(Link *link) {
     Py_XDECREF(link->connection);
     free_loan(&link->loan);
     PyMem_Free(link->input.ptr);
+    PyMem_Free(link->skipped.ptr);
     PyMem_Free(link->answers.ptr);
     Py_TYPE(link)->tp_free(link);
 }

@@ -17,7 +17,7 @@ typedef struct FastPath FastPath;
 /* The limits for a client's requests during one lease; see Allowance in core/coordination. */
 typedef struct {
     bool is_known;
-    int64_t weight, requests, reply_bytes, small_requests, small_weight;
+    int64_t weight, requests, reply_bytes, small_keys, small_weight, all_small_keys, backlog_keys;
 } Allowance;
 
 /* A connection, as a lease sees it. */
@@ -33,10 +33,11 @@ typedef struct Link {
     bool is_local; /* a guest's link, which has no socket (guest.h) */
     bool is_muted; /* guests read the socket, and the event loop does not watch it */
     Buffer input;  /* what the lease has read but not handled; for a local link, its answers */
+    Buffer skipped; /* whole frames from before `input`, which Python gets when the lease ends */
     Loan loan;
     Allowance allowance;
-    int64_t small_requests; /* those of this client that are unanswered and have no handle */
-    Buffer answers;         /* for this client, until the lease has read all sockets */
+    int64_t small_keys; /* in this client's small requests that are unanswered and have no handle */
+    Buffer answers;     /* for this client, until the lease has read all sockets */
     struct Link *next_answered;
 } Link;
 

@@ -58,6 +58,7 @@ Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
 MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
+MAX_BACKLOG_S = 0.25  # a request that no lease has started by then gets the usual admission
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
@@ -68,6 +69,7 @@ class CoordinatorFastPath:
         self._indexes: dict[bytes, int] = {}
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
+        self._slow: frozenset[bytes] = frozenset()  # as the C code knows them
         self._has_routes = False
         self._is_draining = False
         self._checking: asyncio.Task[None] | None = None
@@ -76,7 +78,7 @@ class CoordinatorFastPath:
 
     @property
     def in_flight(self) -> int:
-        return int(self._compiled.in_flight)
+        return int(self._compiled.in_flight + self._compiled.waiting)
 
     @property
     def deletes(self) -> int:
@@ -134,8 +136,7 @@ class CoordinatorFastPath:
         """
         if self._is_draining:
             return False
-        if not self._has_routes:
-            self._load_routes()
+        self._update_routes()
         self._compiled.begin(now, wall_time_ms)
         return True
 
@@ -152,8 +153,7 @@ class CoordinatorFastPath:
         """Begin a lease. Return the longest allowed time-out, or None to refuse the lease."""
         if self._is_draining:
             return None
-        if not self._has_routes:
-            self._load_routes()
+        self._update_routes()
         return self._server.settings.times.timeout_max_s
 
     def admit_guests(self, loop: LeasingLoop, local: Any) -> bool:
@@ -171,6 +171,15 @@ class CoordinatorFastPath:
         self._server.coordinator.on_lease_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
         self.end()
+        self._admit_waiting(0.0)
+
+    def _admit_waiting(self, before: float) -> None:
+        """Take the requests that need Python from the backlog, and those older than `before`."""
+        while (waiting := self._compiled.take_waiting(before)) is not None:
+            connection, payload = waiting
+            if connection.connected:
+                call, kind, *fields = msgpack.unpackb(payload)
+                self._server.on_message(connection, call, kind, fields)
 
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
@@ -262,6 +271,7 @@ class CoordinatorFastPath:
             if self._checking is None:
                 self._compiled.hand_over_late_mints(now + tick_s)
             self.end()
+        self._admit_waiting(now - MAX_BACKLOG_S)
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
         speculation = self._server.coordinator.speculation
         for index, count, took_s in self._compiled.mint_latencies():
@@ -288,6 +298,14 @@ class CoordinatorFastPath:
     def interceptor_for(self, connection: Connection) -> ClientFrames:
         return ClientFrames(self, self._compiled, self._server, connection)
 
+    def _update_routes(self) -> None:
+        if not self._has_routes:
+            self._load_routes()
+        if (slow := self._server.coordinator.speculation.slow) is not self._slow:
+            changed, self._slow = slow ^ self._slow, slow
+            for node in changed:
+                self.update_patience(node)
+
     def _load_routes(self) -> None:
         server, compiled = self._server, self._compiled
         routing = server.coordinator.routing
@@ -312,10 +330,10 @@ class CoordinatorFastPath:
         self._has_routes = True
 
     def _connect(self, index: int) -> None:
-        start_s, late_s = self._server.coordinator.speculation.patience_s(self._nodes[index])
-        connection = self._connections[index]
+        node, connection = self._nodes[index], self._connections[index]
+        start_s, late_s = self._server.coordinator.speculation.patience_s(node)
         link = None if connection is None else connection.link
-        self._compiled.connect(index, connection, start_s, late_s, link)
+        self._compiled.connect(index, connection, start_s, late_s, link, node in self._slow)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
         """Encode a route for `set_routes` (native/front_peers.c)."""

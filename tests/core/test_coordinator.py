@@ -709,14 +709,14 @@ def test_node_that_gets_no_more_writes_is_not_left_slow(fault: str, is_late_firs
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
-        assert not at.allows_fast_path("client", 0, 0.4) and at.allows_fast_path("client", 1, 0.4)
+        assert at.speculation.slow == gone
     if fault == "suspected":
         at.on_suspected(gone, gone, 0.3, WALL)
     else:
         at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
     if not is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
-    assert at.allows_fast_path("client", 0, 0.5)
+    assert not at.speculation.slow
 
 
 def test_reader_of_large_values_is_charged_for_them_on_the_fast_path() -> None:

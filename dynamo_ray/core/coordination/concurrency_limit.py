@@ -21,6 +21,7 @@ MAX_LIMIT = 32 * 1024 * 1024
 # The limit's multiplier for a single client, so that large batches keep several members busy.
 SOLO_FACTOR = 16
 DRAIN_S = 0.25
+NEAR_S = 0.005  # a longer round trip needs proportionally more keys in progress
 EWMA_SAMPLES = 8  # about how many answers the moving averages cover
 
 
@@ -47,6 +48,11 @@ class ConcurrencyLimit:
     def light_room(self) -> int:
         """How much more weight can be in progress before answers begin to adapt the limit."""
         return (self.size - 1) // 2 - self.in_progress
+
+    @property
+    def distance_factor(self) -> float:
+        """How many times more work must be in progress because the nodes are far away."""
+        return max([NEAR_S, *self._min_rtt_s.values()]) / NEAR_S
 
     def begin(self, weight: int) -> None:
         self.in_progress += weight

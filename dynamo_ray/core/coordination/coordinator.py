@@ -13,7 +13,12 @@ from typing import Any
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
-from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, SMALL_WEIGHT, QueuedRequest
+from dynamo_ray.core.coordination.fairness import (
+    BACKLOG_FACTOR,
+    LIGHT_BYTES,
+    SMALL_WEIGHT,
+    QueuedRequest,
+)
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
@@ -72,10 +77,8 @@ class Coordinator(BaseCoordinator[Operation]):
         """
         if not self._has_room_for(client, now):
             return False
-        if not reads:
-            return not self.speculation.slow  # the fast path always mints at the first owner
         # The fast path starts all keys at once, but a large read must take turns with others.
-        return reads == 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
+        return reads <= 1 or self._fairness.weight(client, 0, reads) <= TARGET_QUEUED
 
     def weight_of(self, client: Hashable, weight: int, reads: int) -> int:
         """Return the weight of a request on the fast path, with the values that it will read."""
@@ -88,11 +91,13 @@ class Coordinator(BaseCoordinator[Operation]):
         order does not matter, and `on_lease_ended` needs only totals.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
-        if fairness.is_heavy_reader(client) or self.speculation.slow:
+        if fairness.is_heavy_reader(client):
             return Allowance(0, 0, 0)  # `allows_fast_path` decides on each request
         weight = self._limit.light_room if has_room else 0
-        requests = self._limits.in_flight - self._unanswered - fairness.waiting
-        return Allowance(weight, requests, LIGHT_BYTES, fairness.small_room(client), SMALL_WEIGHT)
+        most = self._limits.in_flight
+        requests, small = most - self._unanswered, fairness.small_room(client)
+        keys, backlog = int(most * self._limit.distance_factor), most * BACKLOG_FACTOR
+        return Allowance(weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:
         fairness, limit = self._fairness, self._limit
@@ -145,7 +150,7 @@ class Coordinator(BaseCoordinator[Operation]):
             self.missed.add(age)
 
     def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
-        # No node was slow when a put began, or the fast path would not have taken it.
+        # The first owner was not slow when a put began, or the fast path would not have taken it.
         return self._operations(request, frozenset())[1]
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:

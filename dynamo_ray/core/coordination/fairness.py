@@ -11,9 +11,8 @@ from dynamo_ray.core.coordination.steps import TraceRecorder
 
 QUANTUM = 64 * 1024
 LIGHT_BYTES = 16 * 1024
-# A lease starts this many single-key requests of a client at once, each up to this weight. That is
-# as many as a client pipelines (native/sender.h).
-SMALL_REQUESTS, SMALL_WEIGHT = 32, 4 * KEY_COST
+SMALL_KEYS, SMALL_WEIGHT = 128, 4 * KEY_COST  # see Allowance in takeover.py
+BACKLOG_FACTOR = 16  # the keys in a full backlog, as a multiple of `limits.in_flight`
 SHARED_FOR_S = 60.0
 
 
@@ -93,8 +92,8 @@ class FairQueue:
         return size <= LIGHT_BYTES
 
     def small_room(self, client: Hashable) -> int:
-        """Return how many small requests of `client` may skip the queue during a lease."""
-        return 0 if client in self._queues else SMALL_REQUESTS - self._in_progress.get(client, 0)
+        """Return how many keys of `client` may skip the queue during a lease."""
+        return SMALL_KEYS - self._in_progress.get(client, 0)
 
     def add(self, request: QueuedRequest) -> None:
         queue = self._queues.get(request.client)

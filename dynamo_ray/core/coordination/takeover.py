@@ -31,16 +31,20 @@ class FastPathRequest:
 class Allowance(NamedTuple):
     """The limits within which a lease may begin and answer requests without the state machine.
 
-    `weight` and `requests` limit the lease's unanswered requests, of all clients together. Up to
-    `small_requests` of this client do not count against `weight`, if each has a single key and
-    weighs at most `small_weight`.
+    `weight` and `requests` limit the lease's unanswered requests, of all clients together.
+
+    A request is *small* if it weighs at most `small_weight` for each key, and its client's small
+    requests have at most `small_keys` keys. Those count against `all_small_keys` instead of
+    `weight`. If there is no room for them, up to `backlog_keys` of their keys wait in the backlog.
     """
 
     weight: int
     requests: int
     reply_bytes: int
-    small_requests: int = 0
+    small_keys: int = 0
     small_weight: int = 0
+    all_small_keys: int = 0
+    backlog_keys: int = 0
 
 
 class LeaseTotals(NamedTuple):
