@@ -32,7 +32,7 @@ def delete_cluster(
     from dynamo_ray.cluster import deleting
 
     stopped = deleting.find_stopped(name, data_dir)
-    where = f" on {', '.join(stopped.machines)}" if stopped.machines else ""
+    where = f" on {', '.join(stopped.machines)} and any added machines" if stopped.machines else ""
     size = render.size(size_of(stopped.folder))
     if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):
         return

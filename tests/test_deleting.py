@@ -92,13 +92,15 @@ def test_deletion_checks_all_machines_first(
     with pytest.raises(dynamo_ray.BadRequestError, match=r"machines x, y, z .*; give the address"):
         dynamo_ray.delete_cluster("far", data_dir=folder)
 
-    def do_on(machine: str, act: Any, *args: Any) -> None:
+    def do_on(machine: str, act: Any, *args: Any) -> list[Path]:
         asked.append((machine, act))
         if machine == away:
             raise dynamo_ray.UnavailableError(1, 0, "away")
+        return []
 
     monkeypatch.setattr(fleet, "attach_ray", lambda address: None)
     monkeypatch.setattr(placement, "do_on", do_on)
+    monkeypatch.setattr(placement, "machines", list)
     away = "z"
     with pytest.raises(dynamo_ray.UnavailableError):
         dynamo_ray.delete_cluster("far", data_dir=folder, ray_address="192.0.2.9:6379")
@@ -109,18 +111,16 @@ def test_deletion_checks_all_machines_first(
     assert not folder.exists()
 
 
-def test_spread_cluster_is_not_deleted_on_the_disks_of_another_with_the_same_path(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_deletion_that_is_interrupted_inside_a_directory_can_be_repeated(
+    carts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from dynamo_ray.actors import fleet, placement
+    def interrupted(path: Path) -> None:
+        (path / "IDENTITY").unlink(missing_ok=True)  # the file system chooses the order
+        raise KeyboardInterrupt
 
-    machines = [Machine(name, "", "") for name in ("x", "y", "z", "added", "foreign")]
-    folder = tmp_path / "far"
-    charter = create_or_read(folder, "far", StartArguments({}, None, (), (), machines[:3])).charter
-    identity_of(tmp_path / "added", "n1", cluster_id=charter.cluster_id)
-    identity_of(tmp_path / "foreign", "n1")
-    monkeypatch.setattr(fleet, "attach_ray", lambda address: None)
-    monkeypatch.setattr(placement, "named_disks", lambda folder: machines)
-    monkeypatch.setattr(placement, "do_on", lambda on, act, _, *args: act(tmp_path / on, *args))
-    stopped = deleting.StoppedCluster(charter, folder, ("x", "y", "z"), True)
-    assert deleting._on_machines(stopped, "192.0.2.9:6379")[0] == ["added", "x", "y", "z"]
+    (carts / "n1" / "log").mkdir()
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("shutil.rmtree", interrupted)
+        dynamo_ray.delete_cluster("carts")
+    dynamo_ray.delete_cluster("carts")
+    assert not carts.exists()

@@ -110,28 +110,28 @@ def test_head_holds_data_only_if_the_workers_are_too_few() -> None:
 
 
 def test_ray_nodes_on_one_disk_are_one_machine(tmp_path: Path) -> None:
-    nodes = [RayNode(one, {}, one, False, disk_names.inspect(tmp_path, True)) for one in "ab"]
+    nodes = [RayNode(one, {}, one, False, disk_names.inspect(tmp_path, one)) for one in "ab"]
     [machine], problems = machines_on_disks(nodes)
     assert machine.ray_nodes == ("a", "b") and not problems
 
 
 def test_cloned_disk_and_its_original_are_not_used(tmp_path: Path) -> None:
-    disk_names.inspect(tmp_path / "a", give_name=True)
+    disk_names.inspect(tmp_path / "a", give_name="a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
-    nodes = [RayNode(x, {}, x, False, disk_names.inspect(tmp_path / x, True)) for x in "abc"]
+    nodes = [RayNode(x, {}, x, False, disk_names.inspect(tmp_path / x, x)) for x in "abc"]
     [machine], [problem] = machines_on_disks(nodes)
     assert machine.address == "c" and "the machines at a, b are not used" in problem
 
 
 def test_unusable_disk_is_reported(tmp_path: Path) -> None:
     (tmp_path / disk_names.NAME_FILE).write_text("a,b)")
-    assert "holds no valid name" in disk_names.inspect(tmp_path, True).problem
-    assert "cannot be used" in disk_names.inspect(tmp_path / disk_names.NAME_FILE, True).problem
+    assert "holds no valid name" in disk_names.inspect(tmp_path).problem
+    assert "cannot be used" in disk_names.inspect(tmp_path / disk_names.NAME_FILE).problem
 
 
 @pytest.mark.parametrize("is_named", [False, True])
 def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: bool) -> None:
-    disk_names.inspect(tmp_path, is_named)
+    disk_names.inspect(tmp_path, "other" * is_named)
     charter = arguments(3, partitions=16).charter("c")
     info = fleet.ClusterInfo(charter, View(), [bytes(32)], spread_dir=str(tmp_path))
     founding = info.founding() | {"first_start": False}
@@ -145,7 +145,7 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
 
 def test_spread_is_fixed_at_creation(tmp_path: Path) -> None:
     spread = replace(arguments(3), spread=True)
-    disk_names.inspect(tmp_path / "a", give_name=True)  # `start` may run on a storage machine
+    disk_names.inspect(tmp_path / "a", give_name="a")  # `start` may run on a storage machine
     directory.create_or_read(tmp_path / "a", "c", spread)
     assert directory.create_or_read(tmp_path / "a", "c", arguments(3)).spread
     directory.create_or_read(tmp_path / "b", "c", arguments(0))
@@ -163,7 +163,7 @@ def test_brief_status_has_only_what_is_new_in_the_view() -> None:
     newer = fleet.merged(known, [{"view": news.to_rows()}])
     status = {"state": "up", "heard": dict.fromkeys(ids), "view": newer.to_rows()}
     actor = SimpleNamespace(describe=lambda: status)
-    assert briefing.brief(actor, briefing.digests(newer.to_rows())) == {"state": "up"}
+    assert briefing.brief(actor, briefing.digests(newer.to_rows())).keys() == {"state", "time"}
     answer = briefing.brief(actor, briefing.digests(known.to_rows()))
     assert fleet.merged(known, [answer]) == newer != known
     assert len(msgpack.packb(answer)) < len(msgpack.packb(status)) / 20

@@ -7,6 +7,7 @@ by value, so that they also run in members of older releases.
 from __future__ import annotations
 
 import sys
+import time
 from hashlib import blake2b
 from typing import Any
 from zlib import crc32
@@ -29,7 +30,7 @@ def digests(view_rows: list[Any]) -> list[bytes]:
 def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
     """Return the brief status of `actor`. `known` has the digests of the caller's view."""
     status = actor.describe()
-    answer = {name: status[name] for name in FIELDS if name in status}
+    answer = {name: status[name] for name in FIELDS if name in status} | {"time": time.time()}
     if "view" in status:
         news: list[list[Any]] = [[] for _ in status["view"]]
         for bucket, digest in zip(_buckets(status["view"]), known, strict=True):
@@ -39,6 +40,12 @@ def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
         if any(news):
             answer["view"] = news
     return answer
+
+
+def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:
+    """Pass a view to `actor`, unless its own clock is past `deadline`."""
+    if time.time() < deadline:
+        actor.learn(view_rows)
 
 
 def _buckets(view_rows: list[Any]) -> list[Bucket]:

@@ -6,15 +6,18 @@ data. A name is partly random, so an empty disk never gets the name of a lost on
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from dynamo_ray.core.membership.machines import Disk
 from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.profiles import write_private
 from dynamo_ray.server.host import cores
+from dynamo_ray.storage.identity import PATH as IDENTITY
 
 NAME_FILE = "MACHINE"
 RESTORE_SPREAD = 'if the cluster was created with --spread, add "spread": true to its CLUSTER.json'
@@ -29,15 +32,18 @@ def name_in(folder: Path) -> str:
         return ""
 
 
-def inspect(folder: Path, give_name: bool = False) -> Disk:
-    """Describe the disk that has `folder`. With `give_name`, first name it if it has no name."""
+def inspect(folder: Path, give_name: str = "") -> Disk:
+    """Describe the disk that has `folder`. If it has no name, first name it `give_name`."""
     try:
         if give_name and not name_in(folder):
-            _give_name(folder)
+            _give_name(folder, give_name)
         name = name_in(folder)
         if name and not re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", name):
             return Disk(problem=f"{folder / NAME_FILE} holds no valid name; restore that file")
-        found = next(one for one in (folder, *folder.parents) if one.exists()).stat()
+        nearest = next(one for one in (folder, *folder.parents) if one.exists())
+        if not name and not (nearest.is_dir() and os.access(nearest, os.W_OK)):
+            raise OSError(errno.EACCES, f"{nearest} is not a writable directory")
+        found = nearest.stat()
         host = BOOT_ID.read_text().strip() if BOOT_ID.exists() else socket.gethostname()
     except OSError as error:
         why = f"{folder} cannot be used ({error.strerror}); check its disk and permissions"
@@ -50,9 +56,20 @@ def name_prefix(host: str) -> str:
     return re.sub("[^A-Za-z0-9]+", "-", host.partition(".")[0])[:40].strip("-")
 
 
-def _give_name(folder: Path) -> None:
-    host = name_prefix(socket.gethostname())
-    write_private(folder / NAME_FILE, f"{host or 'm'}-{os.urandom(4).hex()}\n", overwrite=False)
+def new_name(host: str) -> str:
+    return f"{name_prefix(host) or 'm'}-{os.urandom(4).hex()}"
+
+
+def delete_name(folder: Path) -> None:
+    """Delete a disk's name unless a node has a directory there, and then `folder` if empty."""
+    if not any(folder.glob(f"*/{IDENTITY}")):
+        (folder / NAME_FILE).unlink(missing_ok=True)
+        with suppress(OSError):
+            folder.rmdir()
+
+
+def _give_name(folder: Path, name: str) -> None:
+    write_private(folder / NAME_FILE, f"{name}\n", overwrite=False)
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)  # the name must not be lost while the data survives

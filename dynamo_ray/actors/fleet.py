@@ -291,6 +291,39 @@ def publish(cluster: str, view: View) -> None:
     send_view(list(members(cluster).values()), view)
 
 
+def publish_within(
+    cluster: str, view: View, statuses: Mapping[str, Mapping[str, Any]], within_s: float
+) -> None:
+    """Send a view to the serving nodes. Each ignores it from `within_s` after its brief status."""
+    rows, calls = view.to_rows(), {}
+    for name, one in statuses.items():
+        if one["state"] in SERVING:
+            call = find(cluster, NODE, name).__ray_call__
+            calls[name] = call.remote(briefing.learn_before, rows, one["time"] + within_s)
+    replies(calls, CALL_S)
+
+
+def data_dirs(statuses: Mapping[str, Mapping[str, Any]]) -> list[Path]:
+    """Return the cluster's data directory as each node that answered reports it."""
+    return [Path(one["data_dir"]).parent for one in statuses.values() if "data_dir" in one]
+
+
+def dir_for_new_node(
+    cluster: str, machine: str, view: View, statuses: Mapping[str, Mapping[str, Any]]
+) -> Path:
+    """Check that `machine` can run a new node, and return the data directory to put it in."""
+    if not (folders := data_dirs(statuses)):
+        raise UnavailableError(
+            1,
+            0,
+            "cannot choose a directory for the new node, because no storage node of cluster"
+            f" {cluster!r} answers; check the nodes with `dynamo-ray status`",
+        )
+    if machine:
+        check_release(machine, view)
+    return folders[0]
+
+
 def check_release(machine: str, view: View) -> None:
     """Refuse a machine whose release would misread what the cluster's nodes send to it."""
     needed = min(map(published_level, view.nodes().values()), default=0)

@@ -9,7 +9,6 @@ import logging
 import threading
 import time
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import fleet, following_store
@@ -33,6 +32,7 @@ from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.coordinator import CoordinatorServer
 
 POLL_S, BUSY_POLL_S, MAX_POLL_S = 5.0, 1.0, 30.0
+PUBLISH_S = 20.0  # a leader that was paused for longer may act on facts that no longer hold
 CPU_SHARE = 0.05  # rounds compete with the coordinator's requests, so costly ones come less often
 _log = logging.getLogger("dynamo_ray.following")
 
@@ -151,11 +151,10 @@ class FollowingLoop:
         cluster, statuses = self._cluster, seen.statuses
         match effect:
             case StartNode(new):
-                fleet.check_release(new.machine, seen.placement.view)
-                folders = [Path(one["data_dir"]) for one in statuses.values() if "data_dir" in one]
+                folder = fleet.dir_for_new_node(cluster, new.machine, seen.placement.view, statuses)
                 info = replace(fleet.locate(cluster), view=seen.placement.view)
-                if folders and not self._stopping.is_set():
-                    fleet.create_node(info, new, str(folders[0].with_name(new.name)))
+                if not self._stopping.is_set():
+                    fleet.create_node(info, new, str(folder / new.name))
             case StopNode(name) if statuses[name]["state"] == "down":
                 fleet.remove(cluster, NODE, [name])
             case StopNode(name):
@@ -163,5 +162,4 @@ class FollowingLoop:
             case SetWeight(name, weight):
                 fleet.set_weight(cluster, name, weight)
             case Publish(view):
-                up = [name for name, one in statuses.items() if one["state"] in fleet.SERVING]
-                fleet.send_view([fleet.find(cluster, NODE, name) for name in up], view)
+                fleet.publish_within(cluster, view, statuses, PUBLISH_S)

@@ -17,7 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from math import inf
@@ -42,7 +42,7 @@ from dynamo_ray.core.membership.machines import (
     machines_on_disks,
 )
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import DynamoError, UnavailableError
+from dynamo_ray.errors import DataDirectoryError, DynamoError, UnavailableError
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
@@ -101,6 +101,8 @@ def has_labels() -> bool:
 _disks: dict[str, dict[str, tuple[float, Disk | None]]] = {}
 # By data directory: the result of the last discovery, through which `pinned` finds a disk.
 _found: dict[str, tuple[list[Machine], list[str]]] = {}
+# By data directory: the new disks of the last plan, so that tasks can check their machines.
+_planned: dict[str, list[Machine]] = {}
 _inspect_s = ContextVar("inspect_s", default=INSPECT_S)
 _FAILED = "a Ray task failed or timed out there; check its load, and that it has dynamo-ray"
 _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one is still worth trying
@@ -127,25 +129,50 @@ def named_disks(folder: str) -> list[Machine]:
 
 
 def spread_machines(
-    folder: str, copies: int = 0, dry_run: bool = False, only: Collection[str] | None = None
+    folder: str, copies: int = 0, only: Collection[str] | None = None
 ) -> list[Machine]:
-    """Name the new disks of a cluster created with `spread`, and return all its machines.
+    """Return the machines of a cluster created with `spread`, with names chosen for new disks.
 
-    `copies` is the number of machines that a new cluster needs. With `dry_run`, nothing is
-    written, and a new disk goes by its machine's address. `only` has the ids of the Ray nodes whose
-    disks may be named (default: all).
+    Writes nothing. `copies` is the number of machines that a new cluster needs. `only` has the ids
+    of the Ray nodes whose disks may count as new (default: all).
     """
-    nodes = _inspected(folder)
-    new = [one for one in disks_to_name(nodes, copies) if only is None or one.id in only]
-    if not dry_run:
-        _inspect(folder, [one.id for one in new], give_name=True)
-        return named_disks(folder)
-    disks = {one.disk.identity: one for one in new}.values()
-    planned = [
-        replace(machine_from(one.address, one.labels, one.address), cores=one.disk.cores)
-        for one in disks
-    ]
-    return interleave_zones([*named_disks(folder), *planned])
+    hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
+    unnamed = disks_to_name(_inspected(folder), copies)
+    disks = {one.disk.identity: one for one in unnamed if only is None or one.id in only}
+    new = []
+    for one in disks.values():
+        machine = machine_from(disk_names.new_name(hosts.get(one.id, "")), one.labels, one.address)
+        new.append(replace(machine, cores=one.disk.cores, ray_nodes=(one.id,), is_new=True))
+    _planned[folder] = new
+    return interleave_zones([*named_disks(folder), *new])
+
+
+def try_to_name(folder: str, machines: Sequence[Machine]) -> list[Machine]:
+    """Write the names of those `machines` that are new, and return all named disks."""
+    _inspect(folder, {one.ray_nodes[0]: one.name for one in machines if one.is_new})
+    if any(one.is_new for one in machines):  # other Ray nodes may see the same directories
+        known = _disks[folder].items()
+        _disks[folder] = {i: (at, d) for i, (at, d) in known if not d or d.name or d.problem}
+    found = named_disks(folder)
+    _planned[folder] = [one for one in machines if one.is_new and one not in found]
+    return found
+
+
+def name_disks(folder: str, machines: Sequence[Machine]) -> None:
+    """Write the names of all `machines` that are new, or of none. Raises DataDirectoryError."""
+    if not (new := [one for one in machines if one.is_new]):
+        return
+    named = {one.name for one in try_to_name(folder, new)}
+    if failed := [one.address for one in new if one.name not in named]:
+        for one in new:
+            with suppress(DynamoError):
+                if do_on(one.name, disk_names.name_in, Path(folder)) == one.name:
+                    do_on(one.name, disk_names.delete_name, Path(folder))
+        forget_disks(folder)
+        raise DataDirectoryError(
+            f"the disks of the machines at {', '.join(failed)} could not be named; check that"
+            f" {folder} is on a local, writable disk there, and try again"
+        )
 
 
 def forget_disks(folder: str) -> None:
@@ -161,7 +188,7 @@ def _inspected(folder: str) -> list[RayNode]:
     can_wait = _inspect_s.get() == INSPECT_S
     last = ((one, *known[one["NodeID"]]) for one in nodes)
     if due := [one for one, at, disk in last if at < since or (can_wait and disk is _SLOW)]:
-        answers = _inspect(folder, _reachable_ids(due))
+        answers = _inspect(folder, dict.fromkeys(_reachable_ids(due), ""))
         known |= {one["NodeID"]: (time.monotonic(), answers.get(one["NodeID"])) for one in due}
     return [
         RayNode(n["NodeID"], n["Labels"], n["NodeManagerAddress"], HEAD in n["Resources"], disk)
@@ -170,9 +197,10 @@ def _inspected(folder: str) -> list[RayNode]:
     ]
 
 
-def _inspect(folder: str, ids: Sequence[str], give_name: bool = False) -> dict[str, Disk]:
-    arguments = Path(folder), give_name
-    calls = {one: _on_ray_node(one, disk_names.inspect).remote(*arguments) for one in ids}
+def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
+    """Inspect the disks of Ray nodes. `names` maps each id to a name for a new disk, if any."""
+    path = Path(folder)
+    calls = {one: _on_ray_node(one, disk_names.inspect).remote(path, names[one]) for one in names}
     answers = replies(calls, _inspect_s.get())
     for one in calls.keys() - answers.keys():
         ray.cancel(calls[one], force=True)
@@ -276,6 +304,7 @@ def pinned(machine: str) -> dict[str, Any]:
 
 def _on(names: Collection[str]) -> dict[str, str]:
     disks = [one for found, _ in [*_found.values()] for one in found if one.name in names]
+    disks = disks or [one for new in [*_planned.values()] for one in new if one.name in names]
     if disks:
         return {NODE_ID: f"in({','.join(one for disk in disks for one in disk.ray_nodes)})"}
     # No Ray node has the label of an absent disk, so its actor waits for homing.py.

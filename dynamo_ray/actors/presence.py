@@ -37,6 +37,7 @@ class Presence:
         self._machines: dict[str, Machine] = {}
         self._answers: dict[str, bool] = {}
         self._probed_at = -inf
+        self._recycled: set[str] = set()  # Ray nodes whose expected disks are in use elsewhere
 
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
@@ -45,14 +46,19 @@ class Presence:
         alive = _alive()
         draining = {*state.get_draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}
-        known = self._identify(info, members, alive, draining, alive.keys() - expected.keys())
-        names = expected | {one: machine.name for one, machine in known.items()}
-        silent = self._silent(alive, [one for one in names if is_in_doubt(names[one])])
+        to_name = (alive.keys() - expected.keys()) | self._recycled
+        known = self._identify(info, members, alive, draining, to_name)
+        unnamed = {one: disks for one, disks in expected.items() if one not in known}
+        sought = {disk for disks in unnamed.values() for disk in disks}
+        doubted = [one for one, m in known.items() if m.name in sought or is_in_doubt(m.name)]
+        silent = self._silent(alive, [*doubted, *unnamed])
         present = {one: machine for one, machine in known.items() if one not in silent}
         machines = {machine.name: machine for machine in present.values()}
         staying = {machine.name for one, machine in present.items() if one not in draining}
-        reached = {name for one, name in names.items() if one not in silent}
-        return machines, machines.keys() - staying, reached - machines.keys()
+        in_use = {disk for disk in sought if disk in machines and not is_in_doubt(disk)}
+        self._recycled = {one for one, disks in unnamed.items() if disks <= in_use}
+        reached = {disk for one in unnamed.keys() - silent for disk in unnamed[one]}
+        return machines, machines.keys() - staying, reached - in_use
 
     def _identify(
         self,
@@ -66,6 +72,7 @@ class Presence:
         if not self._machines or any(_may_hold_data(node, info) for node in new):
             if info.spread_dir:
                 found = placement.spread_machines(info.spread_dir, only=to_name)
+                found = placement.try_to_name(info.spread_dir, found)
             else:
                 found = fleet.known_machines(info)
             self._machines |= {one: m for m in found for one in m.ray_nodes}
@@ -88,7 +95,7 @@ class Presence:
 
 
 def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
-    """Return the machines on which a command may start a node, and name the new disks.
+    """Return the machines on which a command may start a node. Writes nothing.
 
     An empty directory is no new disk where the missing disk of one of `staying` is expected.
     """
@@ -97,7 +104,7 @@ def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Mach
         return known
     alive, found = _alive(), {machine.name for machine in known}
     expected = _expected_disks(info, staying, alive)
-    unmounted = {one for one, disk in expected.items() if disk not in found}
+    unmounted = {one for one, disks in expected.items() if disks - found}
     return placement.spread_machines(info.spread_dir, only=alive.keys() - unmounted)
 
 
@@ -108,8 +115,8 @@ def _alive() -> RayNodes:
 
 def _expected_disks(
     info: ClusterInfo, members: Sequence[Member], alive: RayNodes
-) -> dict[str, str]:
-    """Return {Ray node id: disk name} where the address or host name is that of just one disk."""
+) -> dict[str, set[str]]:
+    """Return {Ray node id: the disks that were the only ones with its address or host name}."""
     by_address: defaultdict[str, set[str]] = defaultdict(set)
     by_host: defaultdict[str, set[str]] = defaultdict(set)
     records = info.view.nodes()
@@ -117,12 +124,12 @@ def _expected_disks(
         by_host[member.machine.rpartition("-")[0]].add(member.machine)
         if member.node in records:
             by_address[records[member.node].host].add(member.machine)
-    expected = {}
+    expected: dict[str, set[str]] = {}
     for one, node in alive.items():
         address = node["Labels"].get(ADDRESS) or node["NodeManagerAddress"]
         for names in (by_address[address], by_host[name_prefix(node["NodeManagerHostname"])]):
             if len(names) == 1:
-                [expected[one]] = names
+                expected.setdefault(one, set()).update(names)
     return expected
 
 

@@ -2,25 +2,30 @@
 
 The nodes' directories are locked first, so the data of a running cluster is never deleted.
 CLUSTER.json, which identifies the cluster, is deleted last, so that an interrupted deletion can be
-repeated.
+repeated. It records which machines are left, because the ring is deleted with the nodes' data.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import reduce
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import ray_selection
-from dynamo_ray.actors.disk_names import NAME_FILE
+from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.directory import do_here, node_folders, read_stored
+from dynamo_ray.cluster.directory import delete_record, keep_deleting, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
 from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.membership import View, merge_views, view_from
+from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import (
     BadRequestError,
     ClusterExistsError,
@@ -29,7 +34,6 @@ from dynamo_ray.errors import (
     WrongTypeError,
 )
 from dynamo_ray.profiles import (
-    CHARTER_FILE,
     check_name,
     data_dir_to_start,
     forget,
@@ -41,6 +45,9 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
 from dynamo_ray.storage.ownership import LOCK
+from dynamo_ray.storage.views import read_view
+
+_log = logging.getLogger("dynamo_ray.start")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,15 +75,13 @@ def delete_cluster(
     stopped = find_stopped(name, data_dir)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir)  # it may have been started since
-        machines, do_on = _on_machines(stopped, ray_address)
-        for machine in machines:  # check every machine before deleting anything
-            do_on(machine, check_free, stopped.folder)
-        for machine in machines:
-            do_on(machine, delete_nodes, stopped.folder, stopped.charter.cluster_id)
-        (stopped.folder / CHARTER_FILE).unlink(missing_ok=True)
-        if stopped.spread:  # only now, because a repeated deletion finds the disks by their names
-            for machine in machines:
-                do_on(machine, delete_name, stopped.folder)
+        if stopped.machines:
+            _delete_on_machines(stopped, ray_address)
+        else:
+            check_free(stopped.folder)
+            names = [node.name for node in node_folders(stopped.folder)]
+            delete_nodes(stopped.folder, stopped.charter.cluster_id, names)
+        delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
     clear_abandoned()
@@ -107,12 +112,7 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
     return StoppedCluster(charter, folder, tuple(sorted(machines)), stored.spread)
 
 
-def _on_machines(
-    stopped: StoppedCluster, ray_address: str | None
-) -> tuple[Sequence[str], Callable[..., Any]]:
-    """Return the machines that may have the cluster's files, and a function to run code there."""
-    if not stopped.machines:
-        return ("",), do_here
+def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> None:
     if not ray_selection.is_chosen(ray_address):
         raise BadRequestError(
             f"the data of cluster {stopped.charter.name!r} is on the machines"
@@ -122,24 +122,47 @@ def _on_machines(
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
-    if not stopped.spread:
-        return stopped.machines, placement.do_on
-    placement.forget_disks(str(stopped.folder))
-    present = [
-        one.name
-        for one in placement.named_disks(str(stopped.folder))
-        if not placement.do_on(one.name, is_foreign, stopped.folder, stopped.charter.cluster_id)
-    ]
-    stored = read_stored(stopped.folder)
+    folder, cluster_id, do_on = stopped.folder, stopped.charter.cluster_id, placement.do_on
+    placement.forget_disks(str(folder))
+    found = placement.named_disks(str(folder)) if stopped.spread else placement.machines()
+    views = {one.name: do_on(one.name, own_views, folder, cluster_id) for one in found}
+    left = _nodes_by_machine(stopped, views)
+    machines = sorted(one for one in left if left[one] is not None or one in views)
+    for machine in machines:  # check every machine before deleting anything
+        do_on(machine, check_free, folder)
+    _save_progress(stopped, left)
+    for machine in machines:
+        for node in do_on(machine, delete_nodes, folder, cluster_id, left[machine] or []):
+            _log.warning("%s on machine %s is kept, as it may be another cluster's", node, machine)
+        left[machine] = None
+        _save_progress(stopped, left)
+    for machine in machines if stopped.spread else ():
+        do_on(machine, delete_name, folder)
+
+
+def _nodes_by_machine(
+    stopped: StoppedCluster, views: Mapping[str, list[Any]]
+) -> dict[str, list[str] | None]:
+    """Return the value of `StoredCluster.deleting`, given the `own_views` of each machine."""
+    nodes: dict[str, list[str]] = {machine: [] for machine in views if views[machine]}
+    if (stored := read_stored(stopped.folder)) and stored.deleting:
+        return {**nodes, **stored.deleting}
     # The ring knows which of the first machines have left, and which were added.
-    nodes = stored.placement(present, placement.do_on).ring.members if stored else ()
-    return sorted({*present, *(node.machine for node in nodes)}), placement.do_on
+    view = reduce(merge_views, map(view_from, chain(*views.values())), View())
+    for node in placed(stopped.charter, view).ring.members:
+        nodes.setdefault(node.machine, []).append(node.name)
+    return {**nodes}
 
 
-def is_foreign(folder: Path, cluster_id: bytes) -> bool:
-    """True if `folder` holds nodes of another cluster, and none that is known to be of this one."""
-    clusters = set(map(_cluster_of, node_folders(folder))) - {None}
-    return bool(clusters) and cluster_id not in clusters
+def _save_progress(stopped: StoppedCluster, left: dict[str, list[str] | None]) -> None:
+    with suppress(DataDirectoryError):  # a full disk must not prevent a deletion
+        keep_deleting(stopped.folder, stopped.charter.cluster_id, left)
+
+
+def own_views(folder: Path, cluster_id: bytes) -> list[Any]:
+    """Return the rows of the view of each node in `folder` that is known to be of this cluster."""
+    own = (node for node in node_folders(folder) if _cluster_of(node) == cluster_id)
+    return [(read_view(node) or View()).to_rows() for node in own]
 
 
 def _cluster_of(node: Path) -> bytes | None:
@@ -156,14 +179,21 @@ def check_free(folder: Path) -> None:
         raise ClusterExistsError(f"a node is still running in {folder}; stop its cluster first")
 
 
-def delete_nodes(folder: Path, cluster_id: bytes) -> None:
-    """Delete a cluster's node directories on this machine. Raises ClusterExistsError if in use."""
-    # This includes the directories of removed nodes, and those with an unreadable identity.
-    nodes = [node for node in node_folders(folder) if _cluster_of(node) in (None, cluster_id)]
+def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -> list[Path]:
+    """Delete a cluster's node directories on this machine, and return those that are left.
+
+    One whose identity cannot be read is deleted only if it is among `names`. Raises
+    ClusterExistsError if one is in use.
+    """
+    nodes = [
+        node
+        for node in node_folders(folder)
+        if (found := _cluster_of(node)) == cluster_id or (found is None and node.name in names)
+    ]
     with _locked(nodes):
         for node in nodes:
             try:
-                shutil.rmtree(node)
+                _delete_node(node)
             except OSError as error:
                 raise DataDirectoryError(
                     f"{error.filename} cannot be deleted ({error.strerror}); check its permissions"
@@ -171,13 +201,17 @@ def delete_nodes(folder: Path, cluster_id: bytes) -> None:
                 ) from error
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         folder.rmdir()
+    return node_folders(folder)
 
 
-def delete_name(folder: Path) -> None:
-    if not node_folders(folder):
-        (folder / NAME_FILE).unlink(missing_ok=True)
-        with suppress(OSError):
-            folder.rmdir()
+def _delete_node(node: Path) -> None:
+    # The identity goes last, because a repeated deletion finds the directory by it.
+    for path in [] if node.is_symlink() else sorted(node.iterdir()):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path.name not in (identities.PATH, LOCK):
+            path.unlink()
+    shutil.rmtree(node)
 
 
 @contextmanager

@@ -12,13 +12,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from dynamo_ray.actors.disk_names import NAME_FILE, RESTORE_SPREAD, name_in
+from dynamo_ray.actors.disk_names import NAME_FILE, RESTORE_SPREAD, delete_name, name_in
 from dynamo_ray.cluster.arguments import (
     plain_dict,
     plain_list,
@@ -61,6 +61,9 @@ from dynamo_ray.wire.encryption import SECRET, check_method
 from dynamo_ray.wire.errors import CertificateError
 from dynamo_ray.wire.keys import SECRET_BYTES
 
+# A second copy of the keys that older releases drop when they rewrite CLUSTER.json. With this name,
+# they still regard the directory as empty after they have deleted the cluster.
+KEPT_FILE, KEPT_KEYS = f".{CHARTER_FILE}.kept", ("spread", "follow_machines")
 NODES = 5
 UNDO_S = 3.0
 MIN_MEMORY = 128 * 2**20
@@ -265,6 +268,8 @@ class StoredCluster:
     redis_port: int | None = None
     spread: bool = False  # its machines are named by their disks, not by Ray labels
     follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off
+    deleting: dict[str, list[str] | None] = field(default_factory=dict)
+    """Once a deletion has begun: the ring's nodes on each machine, or None where it is done."""
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
@@ -414,7 +419,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     if (stored := read_stored(folder, name)) is not None:
         memory = arguments.node_memory or stored.node_memory
         encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
-        return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port)
+        return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
     charter, secret = arguments.charter(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
     created = StoredCluster(folder, charter, [secret], True, memory, encrypt, arguments.redis(None))
@@ -433,7 +438,7 @@ def save_defaults(started: StoredCluster) -> None:
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
-    names = "node_memory", "encrypt", "redis_port", "follow_machines"
+    names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting"
     return {name: getattr(cluster, name) for name in names}
 
 
@@ -447,6 +452,10 @@ def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
 
 def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> bool:
     return _keep(folder, cluster_id, follow_machines=replace_after_s)
+
+
+def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | None]) -> bool:
+    return _keep(folder, cluster_id, deleting=left)
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
@@ -543,7 +552,14 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
         return
     for machine, nodes in folders.items():
         do_on(machine, remove, nodes)
-    (created.folder / CHARTER_FILE).unlink(missing_ok=True)
+    delete_record(created.folder)
+    for machine in folders if created.spread else ():
+        do_on(machine, delete_name, created.folder.absolute())
+
+
+def delete_record(folder: Path) -> None:
+    for name in (KEPT_FILE, CHARTER_FILE):
+        (folder / name).unlink(missing_ok=True)
 
 
 def are_kept(nodes: Sequence[Path]) -> bool:
@@ -635,6 +651,10 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
     path = cluster.folder / CHARTER_FILE
     try:
         is_written = write_private(path, json.dumps(content, indent=1), overwrite)
+        kept = {key: content[key] for key in KEPT_KEYS if key in content}
+        copy = cluster.folder / KEPT_FILE
+        if is_written and (kept or copy.exists()):
+            write_private(copy, json.dumps({cluster.charter.cluster_id.hex(): kept}))
         descriptor = os.open(cluster.folder, os.O_RDONLY)
         try:
             os.fsync(descriptor)  # makes the file's name durable, too
@@ -664,12 +684,15 @@ def _read(path: Path, name: str = "") -> StoredCluster:
             )
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
         port = plain_port(content.get("redis_port"))
-        # An older release drops the key when it rewrites the file.
+        with suppress(OSError, ValueError, KeyError, TypeError):  # the copy is optional
+            kept = json.loads((path.parent / KEPT_FILE).read_text())
+            content = kept[charter.cluster_id.hex()] | content
         machines = {member.machine for member in charter.members} - {""}
         spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
         follow = plain_following(content.get("follow_machines")) or 0.0
+        deleting = dict(content.get("deleting", {}))
         return StoredCluster(
-            path.parent, charter, known, False, memory, encrypt, port, spread, follow
+            path.parent, charter, known, False, memory, encrypt, port, spread, follow, deleting
         )
     except DataDirectoryError:
         raise

@@ -53,7 +53,7 @@ def change(cluster: str, replace_after_s: float) -> None:
                 " `dynamo-ray upgrade`, and try again"
             )
     write_setting(info.charter.cluster_id, replace_after_s)
-    folders = {Path(one["data_dir"]).parent for one in nodes.values() if "data_dir" in one}
+    folders = {*fleet.data_dirs(nodes)}
     if (profile := load_profile(cluster)) and profile.data_dir:
         folders.add(Path(profile.data_dir))
     for folder in sorted(folders):

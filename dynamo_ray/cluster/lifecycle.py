@@ -398,7 +398,10 @@ def _start(
         directory.check_writable(folder)
         redis.check_free(arguments, host or LOOPBACK, fleet.ray_address())
     directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
+    _name_disks(name, arguments, folder)
     stored = directory.create_or_read(folder, name, arguments)
+    used = {member.machine for member in stored.charter.members}
+    machines = [one for one in machines if one.name in used or not one.is_new]
     stored = following.to_start_with(redis.to_start_with(stored, arguments), arguments)
     address = fleet.ray_address()
     profile = profiles.Profile(
@@ -538,12 +541,25 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
     if not (stored.spread if stored else arguments.spread):
         return replace(arguments, machines=machines(ray_address))
     fleet.attach_ray(ray_address)
-    return _with_machines(arguments, folder, None, dry_run=True)
+    arguments = _with_machines(arguments, folder, None)
+    # `start` will choose other names for new disks.
+    shown = [replace(one, name=one.address) if one.is_new else one for one in arguments.machines]
+    return replace(arguments, machines=shown)
 
 
-def _with_machines(
-    arguments: StartArguments, folder: Path, host: str | None, dry_run: bool = False
-) -> StartArguments:
+def _name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
+    """Name the disks that a new cluster will use, unless it cannot be created."""
+    from dynamo_ray.actors import placement
+
+    if any(one.is_new for one in arguments.machines):
+        directory.check_start(folder, name, arguments)
+        directory.check_writable(folder)
+        used = {member.machine for member in arguments.charter(name).members}
+        chosen = [one for one in arguments.machines if one.name in used]
+        placement.name_disks(str(folder.absolute()), chosen)
+
+
+def _with_machines(arguments: StartArguments, folder: Path, host: str | None) -> StartArguments:
     from dynamo_ray.actors import placement
 
     stored = directory.read_stored(folder)
@@ -556,7 +572,7 @@ def _with_machines(
     placement.forget_disks(path)
     if stored:
         return replace(arguments, machines=placement.named_disks(path))
-    return replace(arguments, machines=placement.spread_machines(path, arguments.copies, dry_run))
+    return replace(arguments, machines=placement.spread_machines(path, arguments.copies))
 
 
 def _machines(host: str | None) -> list[Machine]:

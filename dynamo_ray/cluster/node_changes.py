@@ -23,6 +23,7 @@ from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import removal_by_operator
+from dynamo_ray.core.membership.following_checks import holds_nothing
 from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
@@ -127,6 +128,7 @@ def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float =
 class NodeSite:
     member: Member  # its id decides which slots move, so a change reuses its dry run's site
     folder: str
+    home: Machine | None = None
 
 
 def site_for(
@@ -137,18 +139,10 @@ def site_for(
     `node` is the new node's name, by default the next free one. `old` names the node that it
     replaces, if any. Raises BadRequestError if the new name is invalid or its directory exists.
     """
-    from dynamo_ray.actors.fleet import check_release
+    from dynamo_ray.actors.fleet import dir_for_new_node
     from dynamo_ray.actors.placement import do_on
 
     placement, _, described = observe(name)
-    folders = [Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one]
-    if not folders:
-        raise UnavailableError(
-            1,
-            0,
-            "cannot choose a directory for the new node, because no storage node of cluster"
-            f" {name!r} answers; check the nodes with `dynamo-ray status`",
-        )
     replaced = None if old is None else member_of(placement.ring, old)
     home = _pick_machine(placement, replaced)
     if home and zone:
@@ -163,10 +157,16 @@ def site_for(
     else:
         zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
-    if machine:
-        check_release(machine, placement.view)
-    node = node_plans.name_for(node, placement, do_on(machine, names_in, folders[0]))
-    return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folders[0] / node))
+    folder = dir_for_new_node(name, machine, placement.view, described)
+    node = node_plans.name_for(node, placement, do_on(machine, names_in, folder))
+    return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folder / node), home)
+
+
+def _name_disk(site: NodeSite) -> None:
+    from dynamo_ray.actors.placement import name_disks
+
+    if site.home:
+        name_disks(os.path.dirname(site.folder), [site.home])
 
 
 def names_in(folder: Path) -> list[str]:
@@ -204,6 +204,7 @@ def join(
     from dynamo_ray.actors import fleet
 
     plan = _plan(name, node_plans.add_planner(site.member), forced)
+    _name_disk(site)
     fleet.join(name, site.member, site.folder, View())
     _adjust_pool(name)
     settle(name, timeout_s, moved, forced, plan)
@@ -239,6 +240,7 @@ def replace(
     plan = _plan(name, node_plans.replace_planner(old, site.member, forced), forced)
     (gone,) = plan.dead
     member = member_of(plan.after, site.member.name)
+    _name_disk(site)
     fleet.end(name, old)
     fleet.join(name, member, site.folder, View(ends={gone: member.node}))
     fleet.end(name, old)  # actors/homing.py may have restarted it while it was still in the ring
@@ -370,9 +372,7 @@ class NodeChanges:
 
         def remaining() -> str:
             placement, _, described = observe(self.name)
-            status = described.get(name, {})
-            has_copies = any(status.get(what) for what in ("owned", "hints", "strays"))
-            is_empty = status.get("state") == "up" and not has_copies
+            is_empty = holds_nothing(described.get(name, {}))
             if is_empty and not placement.owned(member_of(placement.ring, name).node):
                 return ""
             return f"{name} still holds copies for other nodes"

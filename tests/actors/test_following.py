@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import fleet, following, following_store, placement, presence
+from dynamo_ray.actors import briefing, fleet, following, following_store, placement, presence
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.directory import StartArguments, check_start, plain_following
 from dynamo_ray.cluster.node_changes import _pick_machine
+from dynamo_ray.core.membership.following import Publish
 from dynamo_ray.core.membership.following_checks import Observation
 from dynamo_ray.core.membership.following_journal import Journal
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
@@ -189,11 +190,11 @@ class SpreadRay:
         self.nodes.append({**names, "Alive": True, "Labels": {}, "Resources": {}})
         self.disks[address] = disk
 
-    def _replies(self, calls: dict[str, bool], timeout_s: float) -> dict[str, Disk]:
+    def _replies(self, calls: dict[str, str], timeout_s: float) -> dict[str, Disk]:
         self.model.now += timeout_s * any(self.disks[one] is None for one in calls)
         for one in filter(calls.get, calls):
-            self.disks[one] = "new"
-            self.model.add("new")
+            self.disks[one] = calls[one]
+            self.model.add(calls[one])
         return {one: Disk(name, one) for one in calls if (name := self.disks[one]) is not None}
 
     def run(self) -> None:
@@ -219,18 +220,40 @@ def test_host_without_its_disk_is_neither_new_nor_replaced(monkeypatch, address,
 def test_node_commands_use_a_host_without_its_disk_only_to_replace_its_node(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("n4", "host-n4", "")
-    _pick_machine(ray.model.placement, None)
-    _pick_machine(ray.model.placement, ray.model.actors["n1"])
-    assert ray.disks["n4"] == ""
-    _pick_machine(ray.model.placement, ray.model.actors["n4"])
-    assert ray.disks["n4"] == "new"
+    replaced = None, ray.model.actors["n1"], ray.model.actors["n4"]
+    homes = [_pick_machine(ray.model.placement, one) for one in replaced]
+    assert [one and one.address == "n4" for one in homes] == [False, False, True]
+    assert ray.disks["n4"] == ""  # a dry run goes no further
+
+
+@pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
+def test_host_name_of_a_disk_that_is_in_use_elsewhere_does_not_count(monkeypatch, address, is_used):
+    ray = SpreadRay(monkeypatch)
+    ray.join(address, "host-n1", "")
+    ray.run()
+    assert bool(ray.disks[address]) == is_used == ("n4" not in ray.model.nodes)
+    assert is_used != ("a machine gets no node" in " ".join(read_journal(ID).waiting))
+
+
+@pytest.mark.parametrize(("pause_s", "is_learned"), [(1, True), (following.PUBLISH_S, False)])
+def test_nodes_ignore_the_view_of_a_leader_that_was_paused(monkeypatch, pause_s, is_learned):
+    model, learned = Model(), list[Any]()
+    node = SimpleNamespace(describe=lambda: {"state": "up"}, learn=learned.append)
+    node.__ray_call__ = SimpleNamespace(remote=lambda act, *args: act(node, *args))
+    monkeypatch.setattr(briefing, "time", SimpleNamespace(time=lambda: model.now))
+    monkeypatch.setattr(fleet, "find", lambda *_: node)
+    monkeypatch.setattr(fleet, "replies", lambda calls, _: calls)
+    seen = Observation(model.placement, {}, (), fleet.brief({"n1": node}, View(), 1), 300)
+    model.now += pause_s
+    FollowingLoop._perform(pool_of(model, 1, [])[0], Publish(View()), seen)
+    assert bool(learned) == is_learned
 
 
 def test_empty_disk_on_another_host_is_a_new_machine(monkeypatch):
     ray = SpreadRay(monkeypatch)
     ray.join("other", "other", "")
     ray.run()
-    assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == "new"
+    assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == ray.disks["other"]
 
 
 def test_worker_whose_tasks_hang_does_not_postpone_a_replacement(monkeypatch):

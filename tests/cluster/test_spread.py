@@ -99,6 +99,8 @@ def test_coordinator_comes_and_goes_with_its_node_unless_their_number_is_fixed(
     carts: Machines,
 ) -> None:
     join(carts, carts.others["m4"])
+    store(carts, "node add --dry-run")
+    assert not (carts.others["m4"].folder / DATA).exists()
     store(carts, "node add --weight 0.05 --yes")
     assert places(carts)["c4"] == places(carts)["n4"] == carts.others["m4"].address
     store(carts, "node remove n4 --yes")

@@ -9,6 +9,7 @@ import msgpack
 import pytest
 
 from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import (
     REPLACE_AFTER_S,
     TAKEOVER_S,
@@ -44,6 +45,7 @@ class Model:
         self.placement = placed(charter, View())
         self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in members}
         self.draining: set[str] = set()
+        self.broken: set[str] = set()  # the machines on which no node starts
         self.reports: dict[str, dict[str, Any]] = {}
         self.actors: dict[str, Member] = {}
         self.follower, self.now, self.moves = Follower("c1"), 0.0, True
@@ -55,7 +57,7 @@ class Model:
 
     def perform(self, effect: Effect) -> None:
         match effect:
-            case StartNode(m):
+            case StartNode(m) if m.machine not in self.broken:
                 self.actors[m.name] = m
                 revision, place = FIRST_REVISION + int(self.now), (m.zone, m.weight, m.machine)
                 record = MemberRecord(b"1", revision, m.node, "node", m.name, "h", 1, *place)
@@ -248,7 +250,7 @@ def test_full_disk_holds_back_only_the_moves_of_its_own_node():
     model.draining, model.reports["n1"] = {"m4"}, {"state": "read-only"}
     model.run()
     assert model.statuses()["n1"]["owned"] == before["n1"]["owned"]
-    assert model.statuses()["n4"]["owned"] < before["n4"]["owned"]
+    assert "n4" not in model.nodes
 
 
 def test_drain_does_not_wait_for_the_moves_of_other_partitions():
@@ -361,4 +363,77 @@ def test_temporary_node_starts_only_on_a_machine_with_enough_memory():
     assert model.nodes == "n1 n2 n3 n4" and "memory" in model.waiting
     model.reports["n2"]["memory"]["used"] = 4
     model.run(ROUND_S)
-    assert model.actors["n5"].machine == "m2"
+    assert model.actors["temp5"].machine == "m2"
+
+
+@pytest.mark.parametrize("zones", [1, 3])
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_machine_is_drained_while_a_replacement_is_held_back(is_decided, zones):
+    model = Model(6, zones)
+    del model.machines["m6"]
+    model.add("m7")
+    model.run(REPLACE_AFTER_S)
+    assert not is_decided or model.decide()
+    lost = model.actors["n6"].node
+    before = model.placement.owned(lost)
+    model.reports = {name: {"suspected": {}} for name in model.actors}
+    model.draining = {"m1"}
+    model.run()
+    assert "have not missed it" in model.waiting
+    assert not model.placement.owned(b"\1" * 8) and model.placement.owned(lost) == before
+    assert not any(crowding(model.placement.ring))
+    assert not (is_decided and before & model.placement.owned(model.actors["n7"].node))
+    model.reports.clear()
+    model.run()
+    assert model.nodes == "n2 n3 n4 n5 n7" and not model.waiting
+
+
+def test_drain_leaves_only_the_partitions_with_fewer_than_w_live_copies():
+    model = Model(5, w=3)
+    drained, lost = (model.placement.owned(model.actors[one].node) for one in ("n1", "n5"))
+    del model.machines["m5"]
+    model.draining = {"m1"}
+    model.run(100)
+    assert model.placement.owned(b"\1" * 8) == drained & lost != drained
+    assert "fewer than W live copies" in model.waiting
+
+
+@pytest.mark.parametrize("working", ["m1", "m2", "m3"])
+def test_temporary_node_that_does_not_start_is_tried_on_another_machine(working):
+    model = Model()
+    del model.machines["m4"]
+    model.broken = model.machines.keys() - {working}
+    model.run(700)
+    assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
+
+
+def test_only_a_few_temporary_nodes_are_tried():
+    model = Model(8)
+    del model.machines["m8"]
+    model.broken = {*model.machines}
+    model.run(1000)
+    assert len(model.follower.journal.starting) == 3
+    assert "no temporary node has started" in model.waiting
+    model.add("m9")
+    model.run()
+    assert "n8" not in model.nodes and not model.follower.journal.has_work
+
+
+@pytest.mark.parametrize("rounds", range(1, 5))
+def test_temporary_node_is_removed_although_the_journal_is_lost(rounds):
+    model = Model()
+    del model.machines["m4"]
+    model.run(REPLACE_AFTER_S + rounds * ROUND_S)
+    model.follower = Follower("c1")
+    model.run()
+    assert model.nodes == "n1 n2 n3"
+
+
+def test_new_node_is_filled_and_a_drained_one_reported_although_the_journal_is_lost():
+    model = Model()
+    model.add("m5")
+    model.draining = {"m4"}
+    model.run(ROUND_S)
+    model.follower, model.draining = Follower("c1"), set()
+    model.run()
+    assert model.statuses()["n5"]["owned"] and "node drain n4 --weight 1" in model.waiting

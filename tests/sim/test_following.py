@@ -180,6 +180,24 @@ def test_node_returns_between_the_decision_and_its_publication(then, seed, monke
         assert unsent and replaced(run) == ["n4"]
 
 
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in range(1, 6))]
+)
+def test_machine_is_drained_while_a_decided_replacement_is_held_back(seed, monkeypatch):
+    with started(seed, nodes=5) as run:
+        drained = run.cluster.node("n4")
+        left = len(drained.replica.owned) // 2 * (seed % 2)  # odd seeds publish between moves
+
+        def hold_back(*_: Any) -> str:
+            run.ray.draining.add("m4")
+            return "it is held" * (len(drained.replica.owned) > left)
+
+        monkeypatch.setattr(_Round, "_prepare_replacement", hold_back)
+        run.ray.power_off("m5")
+        follow_under_load(run)
+        assert replaced(run) == ["n5"] and run.ray.ends[drained.id] == b""
+
+
 # ---- guards: situations in which one safeguard alone prevents a replacement
 
 

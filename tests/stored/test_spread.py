@@ -3,6 +3,7 @@
 The file MACHINE and the key `spread` of CLUSTER.json are new in commit 5d484eb8. The key
 `follow_machines` and a machine's entry among a view's ends are new in commit 2f68fdb2. `spread/`
 has these files for the first of four machines, with the view after the removal of n4.
+`spread_deleting/` has the record of that cluster during a deletion, with .CLUSTER.json.kept.
 """
 
 from __future__ import annotations
@@ -14,7 +15,13 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.actors import disk_names
-from dynamo_ray.cluster.directory import absent_nodes, do_here, keep_redis_port, read_stored
+from dynamo_ray.cluster.directory import (
+    absent_nodes,
+    do_here,
+    keep_following,
+    keep_redis_port,
+    read_stored,
+)
 from dynamo_ray.core.membership.following import is_left_empty
 from dynamo_ray.core.settings import SettingsError
 
@@ -32,7 +39,7 @@ def test_settings_survive_the_change_of_another(folder: Path) -> None:
 
 
 def test_disk_keeps_its_name(folder: Path) -> None:
-    assert disk_names.inspect(folder, give_name=True).name == "worker-78b67fa9"
+    assert disk_names.inspect(folder, give_name="other").name == "worker-78b67fa9"
 
 
 def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
@@ -55,3 +62,20 @@ def test_spread_that_an_older_release_dropped_is_inferred_or_asked_for(folder: P
     assert stored and not stored.spread
     with pytest.raises(SettingsError, match='add "spread": true'):
         absent_nodes(stored.placement([""], do_here), [], "")
+
+
+def test_interrupted_deletion_stays_readable() -> None:
+    stored = read_stored(Path(__file__).parent / "spread_deleting")
+    assert stored and [*stored.deleting.values()] == [None, ["n2"], ["n3"]]
+
+
+@pytest.mark.parametrize("setting", [120, 60, 0])
+def test_settings_survive_a_rewrite_by_an_older_release(tmp_path: Path, setting: int) -> None:
+    folder = shutil.copytree(Path(__file__).parent / "spread_deleting", tmp_path / "data")
+    before = read_stored(folder)
+    assert before and keep_following(folder, before.charter.cluster_id, setting)
+    content = json.loads((folder / "CLUSTER.json").read_text())
+    known = {key: content[key] for key in content.keys() - {"spread", "follow_machines"}}
+    (folder / "CLUSTER.json").write_text(json.dumps(known))
+    after = read_stored(folder)
+    assert after and (after.spread, after.follow_machines) == (True, setting)

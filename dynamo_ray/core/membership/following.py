@@ -12,13 +12,14 @@ that is up becomes a replacement. If no new machine has one to spare, a temporar
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
 
 from dynamo_ray.core.membership import following_checks as checks
 from dynamo_ray.core.membership.following_checks import Observation, listed
+from dynamo_ray.core.membership.following_drain import drain_moves
 from dynamo_ray.core.membership.following_journal import Ending, Journal
 from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
 from dynamo_ray.core.membership.membership import ID_BYTES, View
@@ -30,7 +31,9 @@ from dynamo_ray.core.values import value
 REPLACE_AFTER_S = 300.0
 TAKEOVER_S = 60.0  # another coordinator leads if the journal has not changed for this long
 START_S = 60.0  # how long other changes wait for a new node, so that data moves only once
+MAX_TEMPORARY = 3  # if this many cannot start, the cause is probably on every machine
 MAX_SENTENCES = 10
+MOVING = "partitions are moving to their new owners"
 
 
 @value
@@ -69,6 +72,17 @@ def is_left_empty(machine: str, view: View) -> bool:
     return _id_of(machine) in view.ends
 
 
+def next_node_name(taken: Iterable[str]) -> str:
+    """Return the first of n1, n2, ... that comes after all such names in `taken`."""
+    numbers = [int(name[1:]) for name in taken if name[:1] == "n" and name[1:].isdecimal()]
+    return f"n{max(numbers, default=0) + 1}"
+
+
+def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
+    """Return the id of a temporary node, which identifies it even if the journal is lost."""
+    return _id_of(seen.placement.charter.cluster_id.hex(), machine, name)
+
+
 def _id_of(*names: str) -> NodeId:
     return blake2b("/".join(names).encode(), digest_size=ID_BYTES).digest()
 
@@ -104,13 +118,17 @@ class Follower:
 
     def renewed(self) -> Journal:
         """Return the next version of the journal, with this coordinator as the leader."""
-        return replace(self.journal, version=self.journal.version + 1, leader=self._me)
+        journal = self.journal
+        if not journal.version:  # Ray may have lost an earlier journal, with unfinished changes
+            journal = replace(journal, must_balance=True)
+        return replace(journal, version=journal.version + 1, leader=self._me)
 
     def needs_statuses(self, seen: Observation) -> bool:
         """Return whether there may be something to do. If not, `decide` needs no statuses."""
         used = (one for one in seen.members.values() if one.weight or seen.slots[one.node])
         is_leaving = not all(seen.stays(one.machine) for one in used)
-        return self.journal.has_work or is_leaving or any(_vacancies(seen, self.journal))
+        has_work = self.renewed().has_work or bool(_temporary(seen))
+        return has_work or is_leaving or any(_vacancies(seen, self.journal))
 
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
@@ -124,7 +142,9 @@ class Follower:
         self._gone_since = {one.node: self._gone_since.get(one.node, now) for one in gone}
         self._starting_since = {m.node: self._starting_since.get(m.node, now) for m in starting}
         if not self.needs_statuses(seen):
-            return replace(self.renewed(), waiting=()), []
+            return replace(
+                self.renewed(), waiting=(*_unused(seen, self.journal),)[:MAX_SENTENCES]
+            ), []
         lost = {node for node, at in self._gone_since.items() if now - at >= seen.replace_after_s}
         late = {node for node, at in self._starting_since.items() if now - at >= START_S}
         drained = (one for one in seen.members.values() if self.journal.emptying.get(one.node))
@@ -135,6 +155,26 @@ class Follower:
         if seen.is_minority and this.journal == self.renewed():
             return None, []  # this coordinator may be the one that is cut off, so let another lead
         return this.journal, this.effects
+
+
+def _temporary(seen: Observation) -> list[NodeId]:
+    drained = (one for one in seen.members.values() if not one.weight)
+    return [one.node for one in drained if one.node == _temporary_id(seen, one.machine, one.name)]
+
+
+def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
+    """Yield a sentence for each machine or node that gets no data until an operator acts."""
+    for machine in sorted(seen.without_disk):
+        yield (
+            f"a machine gets no node, because it has the address or host name of {machine} but not"
+            " its disk; mount the disk, or run `dynamo-ray node replace` if it is lost"
+        )
+    for one in seen.members.values():
+        if not one.weight and one.node not in journal.emptying:
+            yield (
+                f"{one.name} gets no data, because it was drained; to use it again, run"
+                f" `dynamo-ray node drain {one.name} --weight 1`"
+            )
 
 
 def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
@@ -173,10 +213,12 @@ class _Round:
         self._empty_draining_machines()
         self._end_lost_node()
         self._remove_empty_node()
+        self._remove_unstarted_node()
         self._publish_ending()
         self._set_weights()
         self._balance()
         self._start_nodes()
+        self._waiting += _unused(self._seen, self.journal)
         self._update(waiting=tuple(dict.fromkeys([*problems, *self._waiting]))[:MAX_SENTENCES])
 
     def _update(self, **changes: Any) -> None:
@@ -198,6 +240,7 @@ class _Round:
         starting = [m for m in self.journal.starting if m.name not in names and m.node not in ends]
         known = {*seen.members, *(one.node for one in starting)}
         emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
+        emptying = dict.fromkeys(_temporary(seen), 0.0) | emptying
         self._update(starting=tuple(starting), emptying=emptying)
         if (ending := self.journal.ending) and ending.node in ends:
             if ending.name in seen.statuses and ending.name not in names:
@@ -232,11 +275,16 @@ class _Round:
         placement = self._seen.placement
         nodes = [*placement.ring.members, *self.journal.starting]
         names = [*(one.name for one in nodes), *self._seen.statuses]
-        numbers = [int(name[1:]) for name in names if name[:1] == "n" and name[1:].isdecimal()]
         # Count the nodes that have left, because their directories are kept.
         count = len(nodes) + len(placement.view.ends)
-        name = f"n{max([count, *numbers]) + 1}"
-        node = _id_of(placement.charter.cluster_id.hex(), machine.name, name, str(count))
+        if weight:
+            name = next_node_name([*names, f"n{count}"])
+            node = _id_of(placement.charter.cluster_id.hex(), machine.name, name, str(count))
+        else:
+            name = f"temp{count + 1}"
+            while name in names:
+                name += "x"
+            node = _temporary_id(self._seen, machine.name, name)
         new = Member(node, name, machine.zone, weight, machine.name)
         self._update(starting=(*self.journal.starting, new))
         return new
@@ -244,7 +292,8 @@ class _Round:
     def _start_nodes(self) -> None:
         for new in self.journal.starting:
             status = self._seen.statuses.get(new.name)
-            if status is None and self._seen.stays(new.machine):
+            is_ending = self.journal.ending and self.journal.ending.node == new.node
+            if status is None and self._seen.stays(new.machine) and not is_ending:
                 self.effects.append(StartNode(new))
             problem = (status or {}).get("problem")
             how = f"cannot start ({problem})" if problem else "is starting"
@@ -310,6 +359,16 @@ class _Round:
             else:
                 self._waiting.append(f"{one.name} is removed once it has handed over its data")
 
+    def _remove_unstarted_node(self) -> None:
+        """Give up a temporary node that has not started, once no lost node needs it."""
+        if self.journal.ending or any(map(self._seen.is_gone, self._seen.missing)):
+            return
+        for one in self.journal.starting:
+            if not one.weight and one.node in self._late:
+                text = f"removed {one.name} from machine {one.machine}, as it did not start"
+                self._update(ending=Ending(one.node, one.name, b"", text))
+                return
+
     # ---- lost machines
 
     def _end_lost_node(self) -> None:
@@ -343,13 +402,19 @@ class _Round:
             heir, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
             heir, what = new.node, f"replaced {lost.name} with {new.name} on machine {new.machine}"
-        elif self.journal.starting:
+        elif self._expects_nodes():
             return "its replacement is not up yet"
+        elif failed := listed(self._failed_temporary()):
+            return f"no temporary node has started ({failed}); start another machine"
         else:
             return "no machine has the memory for a second share; start another machine"
         text = f"{what}, as machine {lost.machine} was gone for {self._seen.replace_after_s:g} s"
         self._update(ending=Ending(lost.node, lost.name, heir, text))
         return ""
+
+    def _failed_temporary(self) -> list[Member]:
+        seen, nodes = self._seen, [*self.journal.starting, *self._emptying()]
+        return [m for m in nodes if not m.weight and seen.stays(m.machine) and not seen.is_up(m)]
 
     def _replacement(self, lost: Member) -> Member | None:
         """Return the node that can take over from `lost` now. If there is none, add one."""
@@ -359,10 +424,11 @@ class _Round:
         for one in spares:
             if not crowded_by(ring, lost, one) or one in temporary:
                 return one
-        coming = (one for one in self.journal.starting if seen.stays(one.machine))
-        if self._expects_nodes() or any(not one.weight for one in coming):
+        if self._expects_nodes():
             return None
-        hosts = filter(seen.has_room_beside, seen.staying)
+        failed = {one.machine for one in self._failed_temporary()}
+        untried = seen.staying if len(failed) < MAX_TEMPORARY else []
+        hosts = [one for one in untried if one.machine not in failed and seen.has_room_beside(one)]
         if not (names := dict.fromkeys(one.machine for one in [*spares, *hosts])):
             return None
         by_cores = seen.placement.charter.nodes_per_machine == CORES
@@ -425,24 +491,46 @@ class _Round:
         view = self._seen.placement.with_transfer_requests(receivers.items(), stamp)
         self.effects.append(Publish(view))
 
+    def _slots_to_drain(self) -> list[int]:
+        seen, ring, ending = self._seen, self._seen.placement.ring, self.journal.ending
+        # A node that is being replaced gives its slots only to its heir.
+        givers = (
+            m for m in seen.owners if seen.is_up(m) and not (ending and ending.node == m.node)
+        )
+        drained = (one for one in givers if one.machine in seen.draining and not one.weight)
+        # A partition takes all its moves from one plan, which keeps its copies apart.
+        busy = {slot // ring.copies for slot in seen.placement.under_way}
+        return [
+            at for m in drained for at in ring.slots_of(m.node) if at // ring.copies not in busy
+        ]
+
+    def _drain(self, slots: Sequence[int]) -> None:
+        if receivers := drain_moves(self._seen, slots, self.journal.ending):
+            self._move(receivers)
+            self._waiting.append(MOVING)
+        if len(receivers) < len(slots):
+            self._waiting.append(
+                "some partitions stay on draining machines, because they have fewer than W live"
+                " copies, or no other machine can take them"
+            )
+
     def _balance(self) -> None:
         seen, journal, placement = self._seen, self.journal, self._seen.placement
         is_weighing = any(isinstance(effect, SetWeight) for effect in self.effects)
-        if not journal.must_balance or journal.ending or is_weighing:
+        if not journal.must_balance or is_weighing:
             return
-        copies = placement.ring.copies
-        givers = filter(seen.is_up, seen.owners)
-        drained = (one for one in givers if one.machine in seen.draining and not one.weight)
-        urgent = {partition for one in drained for partition in placement.owned(one.node)}
-        # A partition takes all its moves from one plan, which keeps its copies apart.
-        urgent -= {slot // copies for slot in placement.under_way}
-        if placement.under_way:
-            self._waiting.append("partitions are moving to their new owners")
-            if not urgent:
-                return
+        copies, to_drain = placement.ring.copies, self._slots_to_drain()
+        urgent = {slot // copies for slot in to_drain}
         used = [one for one in seen.members.values() if one.weight or seen.slots[one.node]]
         away = listed(one for one in used if not seen.is_serving(one))
         not_up = listed(one for one in used if not seen.is_up(one))
+        if placement.under_way:
+            self._waiting.append(MOVING)
+        if journal.ending or (urgent and not_up):
+            self._drain(to_drain)
+            return
+        if placement.under_way and not urgent:
+            return
         held = f"partitions are not moved while nodes are not up ({away or not_up})"
         # Waiting also keeps a new node free to replace a missing one.
         if not urgent and (away or journal.heir or self._expects_nodes()):
@@ -454,12 +542,12 @@ class _Round:
         ready = urgent if placement.under_way else {move.partition for move in plan.moves}
         ready -= {slot // copies for slot, node in plan.receivers.items() if node in full}
         # A giver must write to its disk too, and a move that is stuck holds up later ones.
-        ready -= {at // copies for at in plan.receivers if plan.before.slots[at] in full} - urgent
+        ready -= {at // copies for at in plan.receivers if plan.before.slots[at] in full}
         receivers = {slot: node for slot, node in plan.receivers.items() if slot // copies in ready}
         if not plan.moves:
             self._update(must_balance=False)
         elif receivers and not plan.under_replicated(serving, placement.charter.settings.w):
             self._move(receivers)
-            self._waiting.append("partitions are moving to their new owners")
+            self._waiting.append(MOVING)
         elif not_up:
             self._waiting.append(held)

@@ -35,7 +35,7 @@ class Observation:
     """The status of each node that has an actor, by name. It is "down" if there was no answer."""
     replace_after_s: float
     without_disk: Collection[str] = ()
-    """The names of the missing machines whose hosts seem to be in Ray without their disks."""
+    """The names of the machines whose hosts seem to be in Ray without their disks."""
 
     @cached_property
     def members(self) -> dict[NodeId, Member]:
@@ -102,8 +102,7 @@ class Observation:
         return all(one.receiver != node.node for one in self.placement.under_way.values())
 
     def is_empty(self, node: Member) -> bool:
-        status = self.statuses.get(node.name, {})
-        return self.is_unused(node) and not (status["hints"] or status["strays"])
+        return self.is_unused(node) and holds_nothing(self.statuses[node.name])
 
     def other_owners(self, node: Member) -> list[Member]:
         """Return the other owners of a node's partitions.
@@ -113,6 +112,12 @@ class Observation:
         ring = self.placement.ring
         found = {one for part in self.placement.owned(node.node) for one in ring.owners(part)}
         return [one for one in self.owners if one != node and (one.node in found or not found)]
+
+
+def holds_nothing(status: Mapping[str, Any]) -> bool:
+    """Return whether a node's status shows that it is up, and has no copy of any key."""
+    has_copies = any(status.get(what) for what in ("owned", "hints", "strays"))
+    return status.get("state") == "up" and not has_copies
 
 
 def objection(seen: Observation, lost: Member) -> str:

@@ -35,6 +35,7 @@ class Machine:
     address: str
     cores: int = field(default=1, compare=False)
     ray_nodes: tuple[str, ...] = field(default=(), compare=False)  # the ids of those that answer
+    is_new: bool = field(default=False, compare=False)  # its name is not on its disk yet
 
 
 @dataclass(frozen=True, slots=True)

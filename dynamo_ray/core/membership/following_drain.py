@@ -1,0 +1,39 @@
+"""The moves that empty draining machines while the ring cannot be balanced.
+
+A balanced ring would give slots to nodes that are down, or are about to be replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dynamo_ray.core.membership.following_checks import Observation
+from dynamo_ray.core.membership.following_journal import Ending
+from dynamo_ray.core.membership.ring import NodeId
+
+
+def drain_moves(
+    seen: Observation, slots: Iterable[int], ending: Ending | None
+) -> dict[int, NodeId]:
+    """Return a receiver for each of `slots` whose partition has W live copies.
+
+    A receiver is up, and its machine has no other copy, even once `ending` is published.
+    """
+    ring, w = seen.placement.ring, seen.placement.charter.settings.w
+    heirs = {ending.node: ending.heir} if ending else {}
+    candidates = [one for one in seen.staying if one.node not in heirs]
+    load, receivers = seen.slots.copy(), dict[int, NodeId]()
+    for slot in slots:
+        partition = slot // ring.copies
+        if sum(seen.is_serving(seen.members[one]) for one in ring.owners(partition)) < w:
+            continue
+        row = range(partition * ring.copies, (partition + 1) * ring.copies)
+        nodes = {receivers.get(at, ring.slots[at]) for at in row if at != slot}
+        nodes |= {heirs[one] for one in nodes if heirs.get(one) in seen.members}
+        machines = {seen.members[one].machine for one in nodes}
+        zones = {seen.members[one].zone for one in nodes}
+        apart = (one for one in candidates if one.machine not in machines)
+        if costs := [(one.zone in zones, load[one.node] / one.weight, one.node) for one in apart]:
+            receivers[slot] = min(costs)[-1]
+            load[receivers[slot]] += 1
+    return receivers
