@@ -75,6 +75,8 @@ setup_commands:
 #                                      on it when it is reachable again. With a limit of one hour,
 #                                      only TCP's own time-out of about 15 minutes applies.
 #                                      --follow-machines does not wait for that.
+#   RAY_grpc_client_keepalive_time_ms  0 switches the head's gRPC keepalive off. With it, a ping
+#                                      fails after a minute, whatever the limit above.
 #   RAY_timeout_ms_…, …heartbeat_ms    Makes Ray detect and restart a killed actor sooner.
 #   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
 #                                      machine's memory. Members limit their own memory.
@@ -97,6 +99,7 @@ head_start_ray_commands:
     RAY_AUTH_MODE=token
     RAY_gcs_storage=rocksdb RAY_gcs_storage_path=/var/lib/ray-gcs
     RAY_enable_autoscaler_v2=0
+    RAY_grpc_client_keepalive_time_ms=0
     RAY_USAGE_STATS_REPORT_URL=
     RAY_gcs_rpc_server_reconnect_timeout_s=86400
     RAY_gcs_rpc_server_connect_timeout_s=60

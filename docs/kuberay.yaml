@@ -77,8 +77,9 @@ spec:
             # COPY dist /tmp/dist
             # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.7.0.dev0-*.whl)[lua]"
             image: &image registry.example/dynamo-ray:0.7.0.dev0
-            # What each is for is in cluster.yaml. Of gRPC's keepalive, say nothing else.
-            env: &settings
+            # What each is for is in cluster.yaml.
+            env:
+              - {name: RAY_grpc_client_keepalive_time_ms, value: "0"}
               - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}
               - {name: RAY_gcs_rpc_server_connect_timeout_s, value: "60"}
               - {name: RAY_health_check_timeout_ms, value: "600000"}
@@ -112,7 +113,19 @@ spec:
           containers: &storage
             - name: ray-worker
               image: *image
-              env: *settings
+              env:
+                - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}
+                - {name: RAY_gcs_rpc_server_connect_timeout_s, value: "60"}
+                - {name: RAY_health_check_timeout_ms, value: "600000"}
+                - {name: RAY_grpc_client_keepalive_timeout_ms, value: "3600000"}
+                - {name: RAY_timeout_ms_task_wait_for_death_info, value: "100"}
+                - {name: RAY_core_worker_internal_heartbeat_ms, value: "100"}
+                - {name: RAY_memory_monitor_refresh_ms, value: "0"}
+                - {name: RAY_worker_niceness, value: "0"}
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "0"}
+                - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+                - {name: RAY_USAGE_STATS_REPORT_URL, value: ""}
+                - {name: DYNAMO_RAY_HOME, value: /var/lib/dynamo_ray/home}
               # All data is in memory: docs/operating.md says how much that is. A limit above the request
               # would make the node the first to be killed.
               resources: {requests: {cpu: "2", memory: 16Gi}, limits: {memory: 16Gi}}

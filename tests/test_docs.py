@@ -370,6 +370,7 @@ def test_cluster_file_has_required_settings() -> None:
         assert "RAY_health_check_timeout_ms=600000" in command
         assert "RAY_grpc_client_keepalive_timeout_ms=3600000" in command, "needed for long outages"
     assert "RAY_gcs_storage=rocksdb" in head and "--num-cpus=0" in head and "--labels" not in head
+    assert "RAY_grpc_client_keepalive_time_ms=0" in head, "otherwise a ping fails after a minute"
     assert "RAY_enable_autoscaler_v2=0" in head, "otherwise Ray omits the last machine"
     (labels,) = re.findall(r'--labels="(.*)"', workers)
     assert [one.split("=")[0] for one in labels.split(",")] == [MACHINE, ZONE]
