@@ -377,15 +377,18 @@ def test_machine_is_drained_while_a_replacement_is_held_back(is_decided, zones):
     lost = model.actors["n6"].node
     before = model.placement.owned(lost)
     model.reports = {name: {"suspected": {}} for name in model.actors}
-    model.draining = {"m1"}
+    drained = next(m for m in model.actors.values() if before & model.placement.owned(m.node))
+    model.draining = {drained.machine}
     model.run()
     assert "have not missed it" in model.waiting
-    assert not model.placement.owned(b"\1" * 8) and model.placement.owned(lost) == before
+    assert not model.placement.owned(drained.node) and model.placement.owned(lost) == before
     assert not any(crowding(model.placement.ring))
     assert not (is_decided and before & model.placement.owned(model.actors["n7"].node))
     model.reports.clear()
     model.run()
-    assert model.nodes == "n2 n3 n4 n5 n7" and not model.waiting
+    assert (
+        len(model.actors) == 5 and not {"n6", drained.name} & {*model.actors} and not model.waiting
+    )
 
 
 def test_drain_leaves_only_the_partitions_with_fewer_than_w_live_copies():
