@@ -341,18 +341,36 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
             by.sort(key=lambda minted: minted.at)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
             if at < FOREVER:
-                logged = [clock for t, clock in oracle.history.clocks[key] if t + SPREAD_US <= at]
-                informed = [clock for clock in logged if all(map(clock.covers, own))]
                 by = [
                     minted
                     for minted in by
                     if write.outcome == OK
                     and write.ended <= oracle.writes[minted.write].invoked
-                    and any(clock.covers(minted.dot) for clock in informed)
+                    and _could_hide_at(oracle, dot, minted) + SPREAD_US <= at
                 ]
             if by:
                 text = f"together with write {by[0].write}, which replaced it"
                 yield f"{where} shows write {write.number} of {key!r} {text}"
+
+
+def _could_hide_at(oracle: Oracle, dot: Dot, overwrite: MintEvent) -> int:
+    """Return when a node could first tell that `overwrite` replaced the put of `dot`."""
+    # A context names dots, not puts. If it names only another dot of the put, a node must learn
+    # whose dot that was: from that dot's version, or from a mark.
+    of = oracle.of(overwrite.key)
+    write = of.mints[dot].write
+    own = of.by_write[write]
+    replaced = of.direct[overwrite.dot].intersection(own)
+    informed: set[str] = set()
+    for at, node, state in oracle.history.states[overwrite.key]:
+        held = {version.put_id for version in state.versions}
+        gone = replaced_puts(state.clock) | (marked_puts(state.clock) - held)
+        has_version = any(version.dot in replaced for version in state.versions)
+        if dot in replaced or has_version or write in map(of.by_put_id.get, gone):
+            informed.add(node)
+        if node in informed and all(map(state.clock.covers, (*own, overwrite.dot))):
+            return at
+    return FOREVER
 
 
 def elements_kept(oracle: Oracle) -> Iterable[str]:

@@ -81,6 +81,12 @@ class MintEvent(NamedTuple):
         return tuple(v.dot for v in decode(self.before).versions if v.dot not in kept)
 
 
+class LogEvent(NamedTuple):
+    at: int
+    node: str
+    state: State
+
+
 class ReapEvent(NamedTuple):
     """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
@@ -129,7 +135,7 @@ class History:
     has_settled: bool = True
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
     by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
-    clocks: dict[bytes, list[tuple[int, Clock]]] = field(default_factory=dict)  # as logged
+    states: dict[bytes, list[LogEvent]] = field(default_factory=dict)
     known_at: dict[tuple[str, bytes], set[int]] = field(default_factory=dict)
     forgotten: dict[int, list[int]] = field(default_factory=dict)
     unowned: dict[int, int] = field(default_factory=dict)
@@ -197,7 +203,7 @@ class History:
             self.lost -= {
                 number for number in self.lost if _covers_any(clocks, dots.get(number, []))
             }
-        self.clocks.setdefault(key, []).append((at, decode(state).clock))
+        self.states.setdefault(key, []).append(LogEvent(at, node, decode(state)))
         for version in decode(state).versions:
             known = self.logged.setdefault((key, version.dot), version)
             write = self.by_dot.get((key, version.dot))

@@ -1,0 +1,79 @@
+"""Tests of `nothing_reappears` with a put that was minted on both sides of a split.
+
+Node a mints the first attempt, which has no mark, and node b mints the retry. A client reads at a,
+and overwrites at b.
+"""
+
+from __future__ import annotations
+
+from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
+from dynamo_ray.core.versions.repeats import mark_of, with_mark
+from dynamo_ray.core.versions.version import Kind, clock_of
+from dynamo_ray.sim.checkers import SPREAD_US, Oracle, nothing_reappears
+from dynamo_ray.sim.history import OK, History, Read, RunConfig, Write
+
+KEY = b"key"
+PUT, OVERWRITE, OTHER = (bytes([number]) * 16 for number in (1, 2, 3))
+MARK = mark_of(PUT, PUT)
+
+
+class Split:
+    def __init__(self, put_at_a: bytes = PUT, is_marked_at_a: bool = False) -> None:
+        self.history = History(RunConfig(keep_us=10 * SPREAD_US))
+        self.states: dict[str, bytes] = {}
+        self.mint("a", 1, put_at_a, CONCURRENT)
+        self.mint("b", 1, PUT, CONCURRENT)
+        for node in "ab" if is_marked_at_a else "b":
+            self.log(node, with_mark(self.states[node], MARK))
+        self.mint("b", 2, OVERWRITE, clock_of(self.states["a"]))
+
+    def mint(self, node: str, counter: int, put: bytes, context: bytes) -> None:
+        self.history.add_write(Write(put[0], "c", KEY, put, context, put, 0, 2, False, 0, 0, OK))
+        before, dot = self.states.get(node), Dot(node.encode() * WRITER_BYTES, counter)
+        after = mint(before, dot, context, VersionBody(Kind.VALUE, 1, 0, put, put)).state
+        self.history.on_minted(node, 0, KEY, put, context, before, after)
+        self.log(node, after)
+
+    def log(self, node: str, state: bytes) -> None:
+        self.states[node] = state
+        self.history.on_logged(node, 0, KEY, state)
+
+    def allows(self, state: bytes) -> bool:
+        self.history.reads = [Read("c", KEY, 2, False, SPREAD_US, SPREAD_US, OK, state)]
+        return not any(nothing_reappears(Oracle(self.history)))
+
+
+BOTH_VISIBLE = Split().states["b"]
+
+
+def test_duplicate_may_be_visible_while_no_node_can_recognise_it() -> None:
+    # If a had minted another put, b would have got the same bytes, and hiding would lose a write.
+    assert Split(put_at_a=OTHER).states["b"] == BOTH_VISIBLE
+    assert Split().allows(BOTH_VISIBLE)
+
+
+def test_duplicate_must_be_hidden_once_a_node_has_had_both_versions() -> None:
+    split = Split()
+    split.log("a", BOTH_VISIBLE)
+    assert not split.allows(BOTH_VISIBLE)
+
+
+def test_duplicate_must_be_hidden_once_the_overwritten_version_arrives() -> None:
+    split = Split()
+    split.log("b", merge(split.states["b"], split.states["a"]))
+    assert split.allows(split.states["b"])
+    assert not split.allows(BOTH_VISIBLE)
+
+
+def test_duplicate_must_be_hidden_if_the_context_has_its_mark() -> None:
+    split = Split(is_marked_at_a=True)
+    assert split.allows(split.states["b"])
+    assert not split.allows(BOTH_VISIBLE)
+
+
+def test_duplicate_must_be_hidden_in_the_end() -> None:
+    split = Split()
+    split.history.finals[KEY] = {"b": BOTH_VISIBLE}
+    assert any(nothing_reappears(Oracle(split.history)))
