@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from dynamo_ray.core.membership.gossip import FAN_OUT, BucketEntries, Digests, Gossip
-from dynamo_ray.core.membership.membership import View, view_from
+from dynamo_ray.core.membership.gossip import FAN_OUT, BucketEntries, Digests, Gossip, unknown_rows
+from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import DIGESTS, HEARD, KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -19,6 +20,8 @@ from dynamo_ray.wire.peers import Peer
 
 EVERY_S = 1.0
 TIMEOUT_S = 5.0
+BATCH_S = 0.03  # pushed moves are applied at most this often: each new ring takes milliseconds
+MAX_DIRECT_PUSHES = 256  # limits the stall of a node that announces its moves
 MAX_FIRST_EXCHANGES = 8  # in flight, with nodes that have just been connected
 UNREADABLE = Refused(
     Code.BAD_REQUEST, "the gossip message does not contain a valid membership view"
@@ -53,6 +56,12 @@ class GossipDriver:
         self._next_s = 0.0
         self._queued: dict[bytes, None] = {}  # connected nodes that await their first exchange
         self._exchanging: set[bytes] = set()
+        self._batch = View()  # pushed entries that have not been applied yet
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
 
     @property
     def digests(self) -> bytes:
@@ -87,16 +96,38 @@ class GossipDriver:
             for node in self._random_peers(1):
                 self.exchange(node)
 
-    def spread(self) -> None:
+    def spread(self, widely: bool = False) -> None:
+        """Push the view's new entries to a few random members, or to many if `widely`."""
         news = self._machine.take_news()
         if news is not None:
             rows, incoming = news.view.to_rows(), self._incoming()
             for node in self._random_peers(FAN_OUT):
-                self._call(node, NEWS, (rows,), lambda kind, fields: None)
-            for one in self._rng.sample(incoming, min(FAN_OUT, len(incoming))):
+                self._peers[node].send(NEWS, (rows,))
+            # Every member connects to every node, so a node's incoming connections reach them all.
+            count = min(MAX_DIRECT_PUSHES if widely else FAN_OUT, len(incoming))
+            for one in self._rng.sample(incoming, count):
                 one.send(NEWS, (rows,))
 
+    def _on_push(self, view: View) -> None:
+        self._batch = merge_views(self._batch, view)
+        if self._batch_timer is None:
+            self._on_batch_due()
+        elif view.records or view.ends:  # changes of members are rare and urgent
+            self._apply_batch()
+
+    def _on_batch_due(self) -> None:
+        before, self._batch_timer = self._view, None
+        self._apply_batch()
+        if self._view is not before:
+            self._batch_timer = asyncio.get_running_loop().call_later(BATCH_S, self._on_batch_due)
+
+    def _apply_batch(self) -> None:
+        batch, self._batch = self._batch, View()
+        if batch != self._batch and not self._is_closed:
+            self._learn(batch)
+
     def exchange(self, node: bytes) -> None:
+        self._apply_batch()
         shown = self._view
 
         def on_failure() -> None:
@@ -123,13 +154,17 @@ class GossipDriver:
         if connection.role != PEER:
             connection.reply(call, Refused.KIND, to_fields(MEMBERS_ONLY))
         elif kind == NEWS:
-            view = _view(fields[0]) if len(fields) == 1 else None
+            view = _view(fields[0], self._view, self._batch) if len(fields) == 1 else None
             if view is None:
                 connection.reply(call, Refused.KIND, to_fields(UNREADABLE))
-            else:
+            elif call:  # the caller takes the reply as proof that the entries are in force
+                self._apply_batch()
                 self._learn(view)
                 connection.reply(call, HEARD, ())
+            else:
+                self._on_push(view)
         else:
+            self._apply_batch()
             shown = fields[0] if len(fields) == 1 and type(fields[0]) is bytes else b""
             known = self._machine.on_digests(Digests(shown))
             connection.reply(call, KNOWN, (known.buckets, known.view.to_rows()))
@@ -144,7 +179,7 @@ class GossipDriver:
         kind: int,
         fields: Sequence[Any],
         on_reply: OnReply,
-        on_failure: Callable[[], None] = lambda: None,
+        on_failure: Callable[[], None],
     ) -> None:
         def failed(failure: Failure) -> None:
             on_failure()
@@ -163,8 +198,11 @@ def _parse_entries(fields: list[Any]) -> BucketEntries | None:
     return None if view is None else BucketEntries(fields[0], view)
 
 
-def _view(rows: Any) -> View | None:
+def _view(rows: Any, *known: View) -> View | None:
+    """Parse `rows`, skipping some that are in `known`. Return None if they are malformed."""
     try:
+        for view in known:
+            rows = unknown_rows(view, rows)
         return view_from(rows)
     except (ValueError, TypeError) as error:
         _log.warning("ignoring a malformed membership view from another member: %s", error)

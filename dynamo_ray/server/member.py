@@ -236,6 +236,7 @@ class Member:
 
     async def close(self) -> None:
         self._closing = True
+        self._gossip.close()
         for task in tuple(self._tasks):
             task.cancel()
         for peer in self.peers.values():
@@ -361,9 +362,9 @@ class Member:
     def exchange(self, node: bytes) -> None:
         self._gossip.exchange(node)
 
-    def _spread(self) -> None:
+    def _spread(self, widely: bool = False) -> None:
         if not self._closing:
-            self._gossip.spread()
+            self._gossip.spread(widely)
 
     async def _tick_loop(self) -> None:
         tick_s = self.settings.times.tick_s

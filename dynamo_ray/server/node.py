@@ -420,6 +420,7 @@ class NodeServer(Member):
         is_durable = is_durable and await asyncio.to_thread(self.storage.persist_view, known)
         if is_durable:
             self.learn(view)
+            self._spread(widely=True)  # forwarding alone often misses a coordinator
         self.perform(self.node.on_published(is_durable))
 
     async def _grant(self) -> None:

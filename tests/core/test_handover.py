@@ -770,3 +770,24 @@ def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.run(10)
     assert at.published == [(C, {0: Slot(LINE, C)})], "the transfer request is outdated by then"
+
+
+def with_receiver_that_knows_another_ring() -> World:
+    at = World(SHARED, {A: [keys(3)]}, transfer_requests={0: transfer_request(C)})
+    at.learn(C, View(slots={1: Slot(1, D)}))
+    return at
+
+
+def test_move_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
+    at = with_receiver_that_knows_another_ring()
+    at.tick(A)
+    assert at.kinds == ["Offer"]
+    at.tick(C)
+    assert at.kinds.count("Offer") == 2
+
+
+def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.MonkeyPatch) -> None:
+    at = with_receiver_that_knows_another_ring()
+    monkeypatch.setattr(at, "tell", lambda *nodes: None)
+    at.run(10 * RETRY_MS // TICK_MS)
+    assert 10 <= at.kinds.count("Offer") <= 16

@@ -362,3 +362,21 @@ def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
             assert {key: one.value for key, one in found.items()} == KEYS
 
     run(main())
+
+
+def test_giver_announces_new_owners_without_forwarding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with Loopback(tmp_path, nodes=4, coordinators=2, settings=SETTINGS) as cluster:
+            await cluster.settled()
+            monkeypatch.setattr(GossipDriver, "on_tick", lambda self, now_s: None)
+            monkeypatch.setattr("dynamo_ray.server.gossip_driver.FAN_OUT", 0)
+            giver = cluster.nodes["n1"]
+            slot = giver.ring.slots_of(giver.me)[0]
+            receiver = giver.ring.preference(slot // giver.ring.copies)[-1]
+            giver.learn(giver.placement.with_transfer_requests([(slot, receiver)], b"1"))
+            others = cluster.coordinators.values()
+            await until(lambda: all(one.ring.slots[slot] == receiver for one in others), 20)
+
+    run(main())

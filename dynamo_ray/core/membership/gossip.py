@@ -56,6 +56,26 @@ def missing_entries(view: View, other: View) -> View:
     return View(*(_missing_entries(getattr(view, part), getattr(other, part)) for part in _PARTS))
 
 
+def unknown_rows(view: View, rows: Iterable[Any]) -> list[Any]:
+    """Return a serialised view without the slots and transfer requests that `view` has.
+
+    Gossip delivers each row several times, and this is cheaper than parsing it again. Raises
+    ValueError or TypeError if `rows` has the wrong shape.
+    """
+    records, slots, requests, ends = list(rows) or ([], [], [], [])
+    slot_of, request_of = view.slots.get, view.transfer_requests.get
+    return [
+        records,
+        [(at, number, owner) for at, number, owner in slots if slot_of(at) != (number, owner)],
+        [
+            (at, number, stamp, receiver)
+            for at, number, stamp, receiver in requests
+            if request_of(at) != (number, stamp, receiver)
+        ],
+        ends,
+    ]
+
+
 class Gossip:
     def __init__(self, view: View) -> None:
         self._view = View()

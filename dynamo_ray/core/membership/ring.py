@@ -189,10 +189,13 @@ class Ring:
 
     def slots_of(self, node: NodeId) -> list[int]:
         """Return the slots that `node` owns, in ascending order."""
-        found, at = [], -1
-        for _ in range(self.slots.count(node)):
-            found.append(at := self.slots.index(node, at + 1))
-        return found
+        if node not in self._slots_of:
+            self._slots_of[node] = [at for at, owner in enumerate(self.slots) if owner == node]
+        return self._slots_of[node].copy()
+
+    @cached_property
+    def _slots_of(self) -> dict[NodeId, list[int]]:
+        return {}
 
     @cached_property
     def epoch(self) -> bytes:

@@ -28,7 +28,7 @@ from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import Entrust
-from dynamo_ray.core.messages.messages import Effect, Merge, Send, Wake
+from dynamo_ray.core.messages.messages import Code, Effect, Merge, Refused, Send, Wake
 from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
@@ -226,6 +226,7 @@ MAX_BATCH_SMALL_SLOTS = 32
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
+EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles up to RETRY_MS.
 MAX_SEALED_MS = 300  # how long a sealed slot waits for others
 
 
@@ -261,6 +262,7 @@ class Handover:
         self._inheriting = SlotTakeover(replica.node)
         self._release = Release(replica)
         self._retry_at_ms: dict[int, int] = {}
+        self._epoch_retry_ms: dict[int, int] = {}
         self._unthrottled: set[int] = set()
         self._transfers: dict[int, SlotTransfer] = {}
         self._publishing: Mapping[int, Slot] = {}
@@ -359,10 +361,19 @@ class Handover:
         out: list[Out] = [*transfer.on_peer(request, reply, self._now_ms)]
         if transfer.step is Step.FAILED:
             self._abort_failed()
+            if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
+                return out + self._retry_soon(transfer.slot)
             return out  # continue at the next tick, so that requests cannot loop
         if out and not isinstance(request, Merge):
             return out  # the move has sent its next request, and the batch is as it was
         return out + self._advance()
+
+    def _retry_soon(self, slot: int) -> list[Out]:
+        # Epochs differ briefly whenever another slot of the same partition has just moved.
+        delay_ms = self._epoch_retry_ms.get(slot, EPOCH_RETRY_MS)
+        self._epoch_retry_ms[slot] = min(2 * delay_ms, RETRY_MS)
+        self._retry_at_ms[slot] = self._now_ms + delay_ms
+        return [Wake(delay_ms)] if delay_ms < RETRY_MS else []
 
     def on_published(self, is_durable: bool) -> list[Out]:
         published, self._publishing = self._publishing, {}
@@ -374,6 +385,7 @@ class Handover:
                 receivers[transfer.request.receiver] = None
                 self._end_transfer(transfer)
                 self._unthrottled.discard(transfer.slot)
+                self._epoch_retry_ms.pop(transfer.slot, None)
             else:
                 transfer.step = Step.FAILED
         if not is_durable:
