@@ -791,3 +791,16 @@ def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.M
     monkeypatch.setattr(at, "tell", lambda *nodes: None)
     at.run(10 * RETRY_MS // TICK_MS)
     assert 10 <= at.kinds.count("Offer") <= 16
+
+
+@pytest.mark.parametrize(("count", "offers"), [(3, 3), (PAGE_KEYS + 1, 1)])
+def test_small_slots_are_offered_ahead_but_copied_one_at_a_time(count: int, offers: int) -> None:
+    held = [keys(count) if partition < 5 else {} for partition in range(1024)]
+    requests = {slot: transfer_request(B) for slot in range(5)}
+    at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {A: held}, transfer_requests=requests)
+    at.stalled = {B}
+    at.run(2)
+    assert (at.kinds.count("Offer"), at.kinds.count("Merge")) == (offers, 1)
+    at.advance(B)
+    at.run()
+    assert at.disks[B] == held and all(at.owners(slot) == {B} for slot in requests)

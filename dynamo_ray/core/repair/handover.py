@@ -34,7 +34,7 @@ from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.repair.sync import AntiEntropy
+from dynamo_ray.core.repair.sync import PAGE_KEYS, AntiEntropy
 from dynamo_ray.core.repair.takeover import SlotTakeover
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
@@ -58,6 +58,7 @@ class Step(Enum):
     FAILED = 10
 
 
+COPYING_STEPS = Step.OFFERING, Step.ENTRUSTING, Step.COPYING
 SEALED_STEPS = Step.SEALED, Step.PUBLISHING
 
 
@@ -79,6 +80,8 @@ class SlotTransfer:
         self.request = request
         self.votes = votes
         self.step = Step.OFFERING
+        self.is_queued = True
+        """Whether the copying of data waits for an earlier move of this giver."""
         self.is_unthrottled = False
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
@@ -93,7 +96,7 @@ class SlotTransfer:
 
     @property
     def is_copying(self) -> bool:
-        return self.step in (Step.OFFERING, Step.ENTRUSTING, Step.COPYING)
+        return self.step in COPYING_STEPS
 
     @property
     def is_closed(self) -> bool:
@@ -191,7 +194,7 @@ class SlotTransfer:
     # ---- the Schedule protocol, for `self.sync`
 
     def next(self) -> ComparisonTask | None:
-        if self.step not in (Step.COPYING, Step.FINISHING):
+        if self.is_queued or self.step not in (Step.COPYING, Step.FINISHING):
             return None
         return ComparisonTask(self.partition, self.request.receiver, True, False)
 
@@ -221,8 +224,14 @@ class SlotTransfer:
 
 MAX_BATCH_SLOTS = 16
 """The maximum number of slots whose moves are completed in one batch."""
+MANY_PARTITIONS = 1024
 MAX_BATCH_SMALL_SLOTS = 32
-"""The same in a ring of 1,024 partitions or more, whose slots hold less data."""
+"""The same in a ring of MANY_PARTITIONS or more, whose slots hold less data."""
+MAX_BEGUN_SMALL_SLOTS = 3
+"""How many moves in such a ring may have begun while the first of them is being copied.
+
+A move begins with two round trips and an fsync, which take as long as copying a small slot.
+"""
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
@@ -252,8 +261,11 @@ class Handover:
         self._replica = replica
         self._copies = settings.n
         self._page_bytes = limits.batch_bytes
-        self._batch_slots = MAX_BATCH_SLOTS if settings.partitions < 1024 else MAX_BATCH_SMALL_SLOTS
+        has_small_slots = settings.partitions >= MANY_PARTITIONS
+        self._batch_slots = MAX_BATCH_SMALL_SLOTS if has_small_slots else MAX_BATCH_SLOTS
+        self._begun_slots = MAX_BEGUN_SMALL_SLOTS if has_small_slots else 1
         self._limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
+        self._share = TRANSFER_SHARE
         self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
         self._placement: Placement | None = None
@@ -317,7 +329,8 @@ class Handover:
         if unreachable != self._unreachable:
             self._givers = None
         self._now_ms, self._unreachable = now_ms, unreachable
-        self._limiter.on_tick(now_ms, 1.0 if is_quiet else self._duty_cycle())
+        self._share = 1.0 if is_quiet else self._duty_cycle()
+        self._limiter.on_tick(now_ms, self._share)
         if self.is_idle:
             return []
         out: list[Out] = [*self._inheriting.exchanges_due(unreachable)]
@@ -347,7 +360,7 @@ class Handover:
         return self._release.has_sent(request) or self._sender(request) is not None
 
     def _sender(self, request: Any) -> SlotTransfer | None:
-        # Most requests are for the slot that is being copied, which is the latest.
+        # Most requests are for the slot that is being copied, which is among the latest.
         latest_first = reversed(self._transfers.values())
         return next((one for one in latest_first if one.has_sent(request)), None)
 
@@ -409,9 +422,19 @@ class Handover:
     def _advance(self) -> list[Out]:
         self._abort_failed()
         out: list[Out] = []
-        if not any(transfer.is_copying for transfer in self._transfers.values()):
-            out += self._offer_next()
+        while self._may_begin_another() and (offer := self._offer_next()):
+            out += offer
+        first = next((one for one in self._transfers.values() if one.is_copying), None)
+        if first is not None and first.is_queued:
+            first.is_queued = False
+            out += first.advance(self._now_ms)
         return [*out, *self._close_ready(), *self._due_to_publish(), *self._schedule_wake()]
+
+    def _may_begin_another(self) -> bool:
+        copying = [one.partition for one in self._transfers.values() if one.is_copying]
+        are_small = all(len(self._replica.maps[partition]) <= PAGE_KEYS for partition in copying)
+        # A giver that pauses half of the time can begin its next move during a pause.
+        return are_small and len(copying) < (self._begun_slots if self._share > 0.5 else 1)
 
     def _schedule_wake(self) -> list[Out]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
