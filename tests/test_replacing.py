@@ -49,7 +49,7 @@ class Fake(NodeChanges):
         patch.setattr(fleet, "join", self._join)
         patch.setattr(fleet, "publish", self._publish)
 
-    def _do_on(self, machine, function, *_):
+    def _do_on(self, machine, function, *_, **__):
         return self.installed if function is installed else []
 
     def _observe(self, name):

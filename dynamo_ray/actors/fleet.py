@@ -327,7 +327,7 @@ def dir_for_new_node(
 def check_release(machine: str, view: View) -> None:
     """Refuse a machine whose release would misread what the cluster's nodes send to it."""
     needed = min(map(published_level, view.nodes().values()), default=0)
-    found = placement.do_on(machine, installed, None)
+    found = placement.do_on(machine, installed, None, is_slow=True)  # it starts a second process
     if found.get("installed_level", needed) < needed:
         raise BadRequestError(
             f"machine {machine!r} has dynamo-ray {found['installed']} with feature level"

@@ -344,15 +344,17 @@ def own_machine(spread_dir: str = "") -> Machine:
     return machine_from(name, labels, str(own))
 
 
-def do_on(machine: str, func: Callable[..., Any], *args: Any) -> Any:
+def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = False) -> Any:
     """Call `func(*args)` in a Ray task on `machine` (locally if it is ""), and return the result.
 
     If the task raises a DynamoError, that is re-raised. Other failures become UnavailableError.
+    With `is_slow`, the task gets as much time as the inspection of a disk.
     """
     if not machine:
         return func(*args)
+    timeout_s = max(TASK_S, _inspect_s.get()) if is_slow else TASK_S
     try:
-        return ray.get(_task(pinned(machine), func).remote(*args), timeout=TASK_S)
+        return ray.get(_task(pinned(machine), func).remote(*args), timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, DynamoError):
             raise error.cause from None
