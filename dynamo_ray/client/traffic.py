@@ -81,7 +81,7 @@ class FlowControl:
 
     @property
     def quickest_s(self) -> float:
-        """The shortest time that a request has taken."""
+        """The shortest time that a recent request has taken."""
         return self._window.quickest_s
 
     @property

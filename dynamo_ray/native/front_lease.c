@@ -67,10 +67,17 @@ static void count_unreported(Front *front, Pending *req, int sign) {
     assert(front->unreported >= 0 && req->client->small_keys >= 0);
 }
 
-/* Return whether a small request must wait. */
-static bool is_full(const Front *front, const Allowance *allowance) {
+/* Return whether the limits leave no room for a small request with this many keys. */
+static bool is_full(const Front *front, const Allowance *allowance, int64_t keys) {
     return front->unreported >= allowance->requests ||
-           front->small_keys >= allowance->all_small_keys;
+           (keys > 1 && front->small_keys >= allowance->all_small_keys);
+}
+
+/* Return whether a new small request may start before those in the backlog. An idle client's single
+ * key may, but only within half the limit, so that the backlog is not starved. */
+static bool may_go_first(const Front *front, const Link *link, int64_t keys) {
+    return front->backlog.count == 0 ||
+           (link->small_keys + keys == 1 && front->unreported < link->allowance.all_small_keys / 2);
 }
 
 /* Start the request in `payload`, or add it to the backlog if it `is_new`. Returns 1 if done, 0 if
@@ -85,9 +92,10 @@ static int start_request(Front *front, Link *link, Slice payload, bool is_new) {
     int64_t weight = (int64_t)weight_of(request), keys = (int64_t)request->count;
     bool is_small = weight <= keys * allowance->small_weight &&
                     link->small_keys + keys <= allowance->small_keys;
-    bool has_room = is_small ? !is_full(front, allowance) && !(is_new && front->backlog.count)
-                             : front->unreported < allowance->requests &&
-                                   front->unreported_weight + weight <= allowance->weight;
+    bool has_room =
+        is_small ? !is_full(front, allowance, keys) && (!is_new || may_go_first(front, link, keys))
+                 : front->unreported < allowance->requests &&
+                       front->unreported_weight + weight <= allowance->weight;
     if (!has_room && is_small && !link->is_local && front->backlog.keys < allowance->backlog_keys) {
         Waiting *waiting = new_waiting(link, payload, keys, front->now);
         if (waiting != NULL) backlog_append(&front->backlog, waiting);
@@ -121,7 +129,8 @@ static bool start_waiting(Front *front) {
         int rc = borrow_link(client);
         if (rc < 0 || (rc == 1 && !read_allowance(client))) return false;
         const Allowance *allowance = &client->allowance;
-        if (rc == 1 && allowance->backlog_keys && is_full(front, allowance)) break;
+        int64_t keys = front->backlog.first->keys;
+        if (rc == 1 && allowance->backlog_keys && is_full(front, allowance, keys)) break;
         Waiting *one = backlog_pop(&front->backlog);
         if (rc == 1) rc = start_request(front, client, (Slice){one->payload, one->size}, false);
         if (rc == 1) free_waiting(one);

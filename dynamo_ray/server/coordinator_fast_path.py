@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from functools import partial
@@ -59,6 +60,7 @@ _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
 MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
 MAX_BACKLOG_S = 0.25  # a request that no lease has started by then gets the usual admission
+RESTART_S = 0.002  # the time between attempts to restart a backlog that no lease serves
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
@@ -73,6 +75,7 @@ class CoordinatorFastPath:
         self._has_routes = False
         self._is_draining = False
         self._checking: asyncio.Task[None] | None = None
+        self._restarting: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
         compiled.recent_ms = RECENT_MS
 
@@ -171,15 +174,30 @@ class CoordinatorFastPath:
         self._server.coordinator.on_lease_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
         self.end()
-        self._admit_waiting(0.0)
+        while self._admit_waiting(0.0):
+            pass
+        self._watch_backlog()
 
-    def _admit_waiting(self, before: float) -> None:
-        """Take the requests that need Python from the backlog, and those older than `before`."""
-        while (waiting := self._compiled.take_waiting(before)) is not None:
-            connection, payload = waiting
-            if connection.connected:
-                call, kind, *fields = msgpack.unpackb(payload)
-                self._server.on_message(connection, call, kind, fields)
+    def _admit_waiting(self, before: float) -> bool:
+        """Take a request from the backlog that needs Python or is older than `before`, if any."""
+        waiting = self._compiled.take_waiting(before)
+        if waiting is not None and waiting[0].connected:
+            call, kind, *fields = msgpack.unpackb(waiting[1])
+            self._server.on_message(waiting[0], call, kind, fields)
+        return waiting is not None
+
+    def _watch_backlog(self) -> None:
+        if self._compiled.waiting and not self._compiled.unanswered and self._restarting is None:
+            self._restarting = self._server.spawn(self._restart_backlog())
+
+    async def _restart_backlog(self) -> None:
+        """Admit waiting requests until one takes the fast path. Its replies begin a lease."""
+        try:
+            await asyncio.sleep(RESTART_S)
+            while not self._compiled.unanswered and self._admit_waiting(math.inf):
+                await asyncio.sleep(RESTART_S)
+        finally:
+            self._restarting = None
 
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
@@ -190,6 +208,7 @@ class CoordinatorFastPath:
                     act(now, *one)
                 except Exception:  # the remaining callers must still get their replies
                     _log.exception("unexpected error while finishing a fast-path request")
+        self._watch_backlog()
 
     def _hand_over(
         self,
@@ -271,7 +290,8 @@ class CoordinatorFastPath:
             if self._checking is None:
                 self._compiled.hand_over_late_mints(now + tick_s)
             self.end()
-        self._admit_waiting(now - MAX_BACKLOG_S)
+        while self._admit_waiting(now - MAX_BACKLOG_S):
+            pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
         speculation = self._server.coordinator.speculation
         for index, count, took_s in self._compiled.mint_latencies():

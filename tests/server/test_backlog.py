@@ -87,7 +87,7 @@ def test_requests_beyond_the_limit_wait_and_are_served_without_python(overload, 
     with counting(monkeypatch, Coordinator, "_count_begun") as in_python:
         with overload.paused_nodes():
             overload.send(overload.gets(10, keys))
-            assert overload.compiled.unanswered == LIMIT // keys
+            assert overload.compiled.unanswered == LIMIT
             assert overload.server.in_flight == 60
         assert overload.outcomes() == {"ok": 60}
     assert not in_python
@@ -102,6 +102,18 @@ def test_backlog_is_bounded_and_the_rest_is_refused(overload, clients, most):
         assert overload.compiled.waiting == most
     outcomes = overload.outcomes()
     assert outcomes.keys() == {"ok", Code.OVERLOADED} and outcomes.total() == 200 * clients
+
+
+def test_idle_client_does_not_wait_behind_batches(overload, monkeypatch):
+    monkeypatch.setattr(ConcurrencyLimit, "lease_keys", 256)
+    idle = overload.clients.pop()
+    with overload.paused_nodes():
+        overload.send(overload.gets(3, keys=30))
+        assert (overload.compiled.unanswered, overload.compiled.waiting) == (9, 6)
+        overload.clients = [idle]
+        overload.send(overload.gets(2))
+        assert (overload.compiled.unanswered, overload.compiled.waiting) == (10, 7)
+    assert overload.outcomes() == {"ok": 17}
 
 
 def test_request_that_expires_in_the_backlog_is_not_started(overload):
@@ -125,8 +137,10 @@ def test_backlog_outlasts_a_client_and_a_node(overload):
         overload.send(overload.gets(20))
         overload.clients[3].kill()
         list(overload.cluster.nodes)[2].kill()
-        overload.model.wait(0.01)
+        overload.model.wait(0.001)
         assert overload.compiled.waiting
+    overload.model.wait(0.02)  # no further request arrives that would begin a lease
+    assert len(overload.replies) == 100
     assert overload.outcomes() == {"ok": 100}
 
 
@@ -170,6 +184,7 @@ def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monk
 
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.slow)])
 def test_rules_hold_under_faults_while_requests_wait(monkeypatch, seeds):
-    monkeypatch.setattr(ConcurrencyLimit, "distance_factor", 1 / Limits().in_flight)  # one key
+    usual = Coordinator.allowance
+    monkeypatch.setattr(Coordinator, "allowance", lambda *args: usual(*args)._replace(requests=1))
     results = [run_seed(seed, native=True, leases=True, clients=4) for seed in seeds]
     assert [result.report() for result in results if not result.ok] == []

@@ -31,15 +31,12 @@ class CongestionWindow:
         self._answered_at = 0.0
         self._late_s = late_s
         self._min_rtt_s = late_s
+        self.quickest_s = 0.0  # among the recent answers
         self._halved_at = float("-inf")
 
     @property
     def share(self) -> int:
         return int(self.size / SHARES)
-
-    @property
-    def quickest_s(self) -> float:
-        return self._min_rtt_s
 
     def patience_s(self, now: float) -> float:
         return self._patience_s * exp2((self._answered_at - now) / HALF_LIFE_S)
@@ -61,6 +58,7 @@ class CongestionWindow:
         if not is_load:
             self._patience_s = max(TIMEOUT_FACTOR * took_s, DECAY * self.patience_s(now))
             self._answered_at = now
+            self.quickest_s = min(took_s, self.quickest_s / DECAY or took_s)
         if is_load or took_s > self._min_rtt_s + self._late_s:
             if sent_at > self._halved_at:
                 self.size = max(float(MIN_SIZE), self.size / 2)

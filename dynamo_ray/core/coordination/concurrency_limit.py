@@ -21,7 +21,8 @@ MAX_LIMIT = 32 * 1024 * 1024
 # The limit's multiplier for a single client, so that large batches keep several members busy.
 SOLO_FACTOR = 16
 DRAIN_S = 0.25
-NEAR_S = 0.005  # a longer round trip needs proportionally more keys in progress
+# Between these round trips, the keys that a lease may have in progress grow in proportion.
+NEAR_S, FAR_S = 0.002, 0.032
 EWMA_SAMPLES = 8  # about how many answers the moving averages cover
 
 
@@ -50,9 +51,10 @@ class ConcurrencyLimit:
         return (self.size - 1) // 2 - self.in_progress
 
     @property
-    def distance_factor(self) -> float:
-        """How many times more work must be in progress because the nodes are far away."""
-        return max([NEAR_S, *self._min_rtt_s.values()]) / NEAR_S
+    def lease_keys(self) -> int:
+        """How many keys keep the nodes busy. A lease's answers do not adapt `size`."""
+        trip_s = min(FAR_S, max([NEAR_S, *self._min_rtt_s.values()]))
+        return int(TARGET_QUEUED / KEY_COST * trip_s / NEAR_S)
 
     def begin(self, weight: int) -> None:
         self.in_progress += weight

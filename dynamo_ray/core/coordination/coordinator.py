@@ -96,7 +96,7 @@ class Coordinator(BaseCoordinator[Operation]):
         weight = self._limit.light_room if has_room else 0
         most = self._limits.in_flight
         requests, small = most - self._unanswered, fairness.small_room(client)
-        keys, backlog = int(most * self._limit.distance_factor), most * BACKLOG_FACTOR
+        keys, backlog = self._limit.lease_keys, most * BACKLOG_FACTOR
         return Allowance(weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:

@@ -34,8 +34,9 @@ class Allowance(NamedTuple):
     `weight` and `requests` limit the lease's unanswered requests, of all clients together.
 
     A request is *small* if it weighs at most `small_weight` for each key, and its client's small
-    requests have at most `small_keys` keys. Those count against `all_small_keys` instead of
-    `weight`. If there is no room for them, up to `backlog_keys` of their keys wait in the backlog.
+    requests have at most `small_keys` keys. Those do not count against `weight`. One with several
+    keys starts only while all of them have fewer than `all_small_keys`. Small requests that find
+    no room wait in the backlog, which holds `backlog_keys`.
     """
 
     weight: int
