@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Any
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
-from dynamo_ray.core.membership.following import next_node_name
 from dynamo_ray.core.membership.machines import MACHINE, zone_from
 from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
 from dynamo_ray.core.membership.replacement import crowded_by, possible_spread
@@ -206,7 +205,8 @@ def name_for(node: str | None, placement: Placement, left: Collection[str]) -> s
     present = {member.name for member in placement.ring.members}
     if node is None:
         names = [*present, *left, *(member.name for member in placement.charter.members)]
-        return next_node_name(names)
+        numbers = [int(name[1:]) for name in names if name[:1] == "n" and name[1:].isdecimal()]
+        return f"n{max(numbers, default=0) + 1}"
     check_name(node)
     if node in left and node not in present:
         raise BadRequestError(

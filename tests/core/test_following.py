@@ -125,6 +125,21 @@ def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_r
     assert model.nodes == "n1 n2 n3 n6"
 
 
+@pytest.mark.parametrize("chosen", ["n6", "n50"])
+def test_returning_machine_does_not_get_the_name_of_its_kept_directory(chosen):
+    model = Model()
+    model.add("m5")
+    model.perform(StartNode(Member(b"operator", chosen, "z0", 1.0, "m5")))
+    names = set()
+    for _ in range(3):
+        model.add("m6")
+        model.run()
+        names |= {name for name, one in model.actors.items() if one.machine == "m6"}
+        del model.machines["m6"]
+        model.run(600)
+    assert len(names) == 3 and chosen not in names
+
+
 def test_time_without_rays_head_does_not_count():
     model = Model()
     del model.machines["m4"]

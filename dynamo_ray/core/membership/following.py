@@ -12,7 +12,7 @@ that is up becomes a replacement. If no new machine has one to spare, a temporar
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
@@ -70,12 +70,6 @@ def removal_by_operator(node: Member) -> View:
 def is_left_empty(machine: str, view: View) -> bool:
     """Return whether an operator has removed a node from a machine."""
     return _id_of(machine) in view.ends
-
-
-def next_node_name(taken: Iterable[str]) -> str:
-    """Return the first of n1, n2, ... that comes after all such names in `taken`."""
-    numbers = [int(name[1:]) for name in taken if name[:1] == "n" and name[1:].isdecimal()]
-    return f"n{max(numbers, default=0) + 1}"
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
@@ -277,13 +271,12 @@ class _Round:
         names = [*(one.name for one in nodes), *self._seen.statuses]
         # Count the nodes that have left, because their directories are kept.
         count = len(nodes) + len(placement.view.ends)
+        name = f"{'n' if weight else 'temp'}{count + 1}"
+        while name in names:  # a higher number could be chosen again later
+            name += "x"
         if weight:
-            name = next_node_name([*names, f"n{count}"])
             node = _id_of(placement.charter.cluster_id.hex(), machine.name, name, str(count))
         else:
-            name = f"temp{count + 1}"
-            while name in names:
-                name += "x"
             node = _temporary_id(self._seen, machine.name, name)
         new = Member(node, name, machine.zone, weight, machine.name)
         self._update(starting=(*self.journal.starting, new))
