@@ -121,7 +121,7 @@ def test_request_that_expires_in_the_backlog_is_not_started(overload):
         overload.send(overload.gets(LIMIT), 1)
         overload.send(overload.gets(5), 1, timeout_ms=20)
         overload.model.wait(0.03)
-    assert overload.outcomes() == {"ok": LIMIT, Code.EXPIRED: 5}
+    assert overload.outcomes() == {"ok": LIMIT, Code.OVERLOADED: 5}
 
 
 def test_backlog_empties_while_no_node_answers(overload):

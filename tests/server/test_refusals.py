@@ -247,7 +247,8 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
     run_for_real(story())
 
 
-def test_overloaded_coordinator_refuses_quickly(tmp_path: Path) -> None:
+@pytest.mark.parametrize("timeout_s", [0.01, 0.1, 0.2, 0.3, 0.5])
+def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float) -> None:
     """Two nodes hang, so requests pile up until the coordinator reaches its in-flight limit.
 
     A request with a short timeout then raises OverloadedError. The others wait for capacity.
@@ -270,7 +271,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path) -> None:
             await until(lambda: coordinator.in_flight >= 8)
             began = runtime.monotonic()
             with pytest.raises(OverloadedError) as caught:
-                await late.put("key", b"refused", timeout_s=0.3)
+                await late.put("key", b"refused", timeout_s=timeout_s)
             assert runtime.monotonic() - began < 2.9, "refused only after the others timed out"
             assert caught.value.retryable and caught.value.retry_after_s > 0
             for name in ("n1", "n2"):

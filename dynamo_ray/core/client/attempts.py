@@ -113,7 +113,8 @@ class Attempts:
         if self._retried_rows is not None:
             return self._on_retry_reply(reply, self._retried_rows)
         if isinstance(reply, Refused) and reply.code in NOT_STARTED:
-            self._refusal = reply
+            if not (self._busy and reply.code == Code.EXPIRED):  # overload explains the time-out
+                self._refusal = reply
             self._busy += reply.code == Code.OVERLOADED
             if self._busy < MAX_OVERLOADED or self._maybe_applied:
                 return self._try_next()
