@@ -22,13 +22,13 @@ from benchmarks.machines.meters import ROLES, Measured, Priced, Prices
 from benchmarks.machines.picture import LINES, svg_of
 from benchmarks.machines.real import real
 from benchmarks.machines.shape import ZONES
-from benchmarks.machines.throughput import control, curve, dead, gains, grown, two
+from benchmarks.machines.throughput import control, curve, dead, gains, grown, two, unzoned
 from benchmarks.machines.trial import Trial
 from dynamo_ray import native
 
+AT_FULL_LOAD = control, two, curve, unzoned, grown, dead
 SECTIONS = {
-    one.__name__: one
-    for one in (control, two, curve, grown, dead, silent, join, zones, moves, large, clients, real)
+    one.__name__: one for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real)
 }
 DEFAULT_SECTIONS = "control", "two", "curve"
 METERS = {"priced": Priced, "measured": Measured}

@@ -8,6 +8,7 @@ from benchmarks.machines.cores import Core, Model
 from benchmarks.machines.meters import CLIENT, COORDINATOR, NODE
 from benchmarks.machines.shape import (
     SECRET,
+    ZONES,
     charter_of,
     member_of,
     open_client,
@@ -32,21 +33,27 @@ def keys_for(machines: int, each: int = KEYS_PER_MACHINE) -> list[bytes]:
 
 class Cluster:
     def __init__(
-        self, model: Model, machines: int, pool: int = 0, founders: int = 0, name: str = "m"
+        self,
+        model: Model,
+        machines: int,
+        pool: int = 0,
+        founders: int = 0,
+        name: str = "m",
+        zones: int = ZONES,
     ) -> None:
         """Start a node on each machine, and a coordinator beside each or the first `pool` nodes.
 
         With `founders`, the ring is that of a cluster that began with so many machines.
         """
-        self.model = model
-        self.charter = charter_of(founders or machines, name)
+        self.model, self.zones = model, zones
+        self.charter = charter_of(founders or machines, name, zones)
         self.machines: list[Member] = []
         self.nodes: dict[Core, NodeServer] = {}
         self.coordinators: dict[Core, CoordinatorServer] = {}
         self.clients: dict[Core, AsyncClient] = {}
         self.keys: list[bytes] = []
         self.value = b""
-        members = [member_of(index, name) for index in range(machines)]
+        members = [member_of(index, name, zones) for index in range(machines)]
         self._start_nodes(members, view_after_joins(self.charter, members[founders or machines :]))
         self._start_coordinators(self.machines[: pool or None])
         model.wait_until(self._is_connected, "the members to connect")
@@ -86,7 +93,7 @@ class Cluster:
     def add_machines(self, count: int) -> None:
         """Start a node and a coordinator on each of `count` new machines. They own nothing yet."""
         have = len(self.machines)
-        new = [member_of(index, self.charter.name) for index in range(have, have + count)]
+        new = [member_of(have + index, self.charter.name, self.zones) for index in range(count)]
         self._start_nodes(new, self.placement.view)
         self._start_coordinators(new)
 

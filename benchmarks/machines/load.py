@@ -13,7 +13,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.errors import DynamoError
 
-BURST_PER_COORDINATOR = BUSY_RATE // 2  # a client counts only the third that is in its zone
+BURST_PER_COORDINATOR = BUSY_RATE * 3 // 2  # of those in the client's zone
 
 
 @dataclass
@@ -85,7 +85,7 @@ def warm_up(*clusters: Cluster) -> None:
     some requests are followed by a tick, because a measurement may be too short to contain one.
     """
     model, keys = clusters[0].model, clusters[0].keys
-    gets = BURST_PER_COORDINATOR * len(clusters[0].coordinators)
+    gets = BURST_PER_COORDINATOR * len(clusters[0].coordinators) // clusters[0].zones
 
     async def burst(client: AsyncClient) -> None:
         await asyncio.gather(*map(client.get, runtime.rng().choices(keys, k=gets)))

@@ -2,6 +2,9 @@
 
 The processes share this machine's cores, so their throughput says nothing. But with a core each,
 the busiest member would limit it, by its processor time per operation of the whole cluster.
+
+Sharing cores also makes each operation cost more, the more processes there are. The control
+measures by how much: as many processes in independent clusters of three, which scale perfectly.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from typing import Any, NamedTuple
 from benchmarks.machines.cluster import VALUE_BYTES, keys_for
 from benchmarks.machines.load import Callers, Latencies
 from benchmarks.machines.meters import COORDINATOR, NODE
-from benchmarks.machines.shape import charter_of, open_client, seeds_of
+from benchmarks.machines.shape import ZONES, charter_of, open_client, seeds_of
 from benchmarks.machines.throughput import of_new_cluster
 from benchmarks.machines.trial import Trial, print_head, print_row, shown
 from dynamo_ray import runtime
@@ -47,10 +50,11 @@ class Costs(NamedTuple):
 
     busiest: float
     members: float
+    failed: int  # operations
 
     @classmethod
-    def of(cls, busy_s: list[float], operations: int) -> Costs:
-        return cls(1e6 * max(busy_s) / operations, 1e6 * sum(busy_s) / operations)
+    def of(cls, busy_s: list[float], operations: int, failed: int = 0) -> Costs:
+        return cls(1e6 * max(busy_s) / operations, 1e6 * sum(busy_s) / operations, failed)
 
 
 def real(trial: Trial) -> None:
@@ -58,46 +62,66 @@ def real(trial: Trial) -> None:
     if sys.platform != "linux":
         print("skipped: each machine needs a loopback address of its own, as on Linux")
         return
-    columns = "busiest member, µs", "gain", "all members, µs"
-    print_head("machines", *(f"{one}: real, model" for one in columns), "real operations", "failed")
-    before: tuple[Costs, ...] = ()
+    columns = "busiest member, µs", "all members, µs"
+    heads = [f"{one}: real, control, model" for one in columns]
+    print_head("machines", *heads, "gain: real, corrected by the control, model", "failed")
+    before: list[float] = []
     for machines in trial.sizes(3, 6, 12):
-        busy_s, operations, failed = _run_processes(trial, machines)
+        whole = _run_processes(trial, machines, machines)
+        control = _run_processes(trial, machines, ZONES) if machines > ZONES else whole
         model = of_new_cluster(trial, machines)
-        both = (
-            Costs.of(busy_s, operations),
-            Costs.of(model.busy_s[NODE] + model.busy_s[COORDINATOR], model.latencies.count),
-        )
-        busiest, members = zip(*both, strict=True)
-        gains = [old.busiest / new.busiest for old, new in zip(before, both, strict=False)]
-        pairs = (", ".join(map(shown, pair)) for pair in (busiest, gains, members))
-        print_row(machines, *pairs, operations, failed)
-        before = both
+        modelled = Costs.of(model.busy_s[NODE] + model.busy_s[COORDINATOR], model.latencies.count)
+        busiest, members, failed = zip(whole, control, modelled, strict=True)
+        costs = [whole.busiest, whole.busiest / control.members, modelled.busiest]
+        gains = [old / new for old, new in zip(before, costs, strict=False)]
+        cells = (", ".join(map(shown, each)) for each in (busiest, members, gains))
+        print_row(machines, *cells, sum(failed))
+        before = costs
 
 
-def _run_processes(trial: Trial, machines: int) -> tuple[list[float], int, int]:
-    """Return each member's processor time under load, the operations, and how many failed."""
-    charter, secret = charter_of(machines), os.urandom(32)
+def _run_processes(trial: Trial, machines: int, size: int) -> Costs:
+    """Measure independent clusters of `size` machines each, all at the same time."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        programs = [Program(charter, secret, index) for index in range(machines)]
-        nodes, coordinators, clients = (
-            [stack.enter_context(closing(Child(one))) for one in programs] for _ in range(3)
-        )
-        members = nodes + coordinators
-        view = View().with_records(_call(nodes, "start_node", folder))
-        view = view.with_records(_call(coordinators, "start_coordinator", view))
-        _call(members, "learn", view)
+        clusters = [_start(stack, folder, number, size) for number in range(machines // size)]
+        members = [child for one in clusters for child in one.nodes]
+        members += [child for one in clusters for child in one.coordinators]
         time.sleep(SETTLE_S)
         for _ in range(MAX_IDLE_TURNS):  # until the nodes' first anti-entropy is over
             idle, *_ = _watch(members, [], IDLE_S)
             if max(idle[:machines]) < 2 * fmean(idle[machines:]):
                 break
-        _call(clients[:1], "fill", view)
-        _call(clients, "start_load", view, trial.clients, trial.callers)
+        for one in clusters:
+            _call(one.clients[:1], "fill", one.view)
+        for one in clusters:
+            _call(one.clients, "connect", one.view, trial.clients)
+        clients = [child for one in clusters for child in one.clients]
+        _call(clients, "start_load", trial.callers)
         time.sleep(SETTLE_S)
         loaded, seconds, operations, failed = _watch(members, clients, LOAD_S)
     # On shared cores the load takes far longer, so heartbeats would weigh far too much.
-    return [(a - b) * seconds for a, b in zip(loaded, idle, strict=True)], operations, failed
+    busy_s = [(a - b) * seconds for a, b in zip(loaded, idle, strict=True)]
+    return Costs.of(busy_s, operations, failed)
+
+
+class Processes(NamedTuple):
+    """The processes of one cluster."""
+
+    nodes: list[Child]
+    coordinators: list[Child]
+    clients: list[Child]
+    view: View
+
+
+def _start(stack: ExitStack, folder: str, number: int, machines: int) -> Processes:
+    charter, secret = charter_of(machines), os.urandom(32)
+    programs = [Program(charter, secret, index) for index in range(machines)]
+    nodes, coordinators, clients = (
+        [stack.enter_context(closing(Child(one))) for one in programs] for _ in range(3)
+    )
+    view = View().with_records(_call(nodes, "start_node", f"{folder}/{number}"))
+    view = view.with_records(_call(coordinators, "start_coordinator", view))
+    _call(nodes + coordinators, "learn", view)
+    return Processes(nodes, coordinators, clients, view)
 
 
 def _watch(
@@ -192,9 +216,12 @@ class Program:
             await client.put_many(dict.fromkeys(keys, bytes(VALUE_BYTES)), timeout_s=10.0)
         await client.close()
 
-    async def start_load(self, view: View, count: int, callers: int) -> None:
-        clients = [await open_client(seeds_of(view), self._secret) for _ in range(count)]
-        self._load = asyncio.gather(*(self._callers.closed_loop(one, callers) for one in clients))
+    async def connect(self, view: View, count: int) -> None:
+        self._clients = [await open_client(seeds_of(view), self._secret) for _ in range(count)]
+
+    async def start_load(self, callers: int) -> None:
+        loops = (self._callers.closed_loop(one, callers) for one in self._clients)
+        self._load = asyncio.gather(*loops)
 
     async def take_usage(self) -> tuple[float, int, int]:
         """Return the processor time, the operations and the failures since the last call."""

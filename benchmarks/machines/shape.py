@@ -24,15 +24,15 @@ SECRET = bytes(range(32))
 CLIENT_OPTIONS = Options(interval_s=0.5, missed_pings=10)  # as in cluster/connecting.py
 
 
-def member_of(index: int, cluster: str = "m") -> Member:
+def member_of(index: int, cluster: str = "m", zones: int = ZONES) -> Member:
     """Return the node on the machine with this index, from 0. The zones take turns."""
-    machine = f"{cluster}{index + 1}"
-    return Member(Random(machine).randbytes(8), f"n{index + 1}", f"z{index % ZONES}", 1, machine)
+    machine, zone = f"{cluster}{index + 1}", f"z{index % zones}" if zones > 1 else ""
+    return Member(Random(machine).randbytes(8), f"n{index + 1}", zone, 1, machine)
 
 
-def charter_of(machines: int, name: str = "m") -> Charter:
+def charter_of(machines: int, name: str = "m", zones: int = ZONES) -> Charter:
     """Return the charter that `start` makes for this many machines, but with repeatable ids."""
-    members = tuple(member_of(index, name) for index in range(machines))
+    members = tuple(member_of(index, name, zones) for index in range(machines))
     settings = Settings(partitions=partitions_for(machines, Settings().partitions, machines))
     return Charter(Random(name).randbytes(16), name, settings, members)
 

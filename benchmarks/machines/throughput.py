@@ -67,6 +67,11 @@ def two(trial: Trial) -> Curve:
     return _curve(trial.sizes(*SIZES[::2]), lambda machines: of_new_cluster(trial, machines, 2))
 
 
+def unzoned(trial: Trial) -> Curve:
+    """Default settings on machines without zones"""
+    return _curve(trial.sizes(*SIZES), lambda machines: of_new_cluster(trial, machines, zones=1))
+
+
 def control(trial: Trial) -> Curve:
     """The control: independent clusters of three machines, which must gain 2 × per doubling"""
 
@@ -107,9 +112,9 @@ def dead(trial: Trial) -> None:
             print_row(machines, 1, *after.cells(), after.per_s / before.per_s)
 
 
-def of_new_cluster(trial: Trial, machines: int, pool: int = 0) -> Throughput:
+def of_new_cluster(trial: Trial, machines: int, pool: int = 0, zones: int = ZONES) -> Throughput:
     with new_model(trial.seed) as model:
-        return _at_full_load(trial, _prepared(trial, Cluster(model, machines, pool)))
+        return _at_full_load(trial, _prepared(trial, Cluster(model, machines, pool, zones=zones)))
 
 
 def gains(points: Curve) -> list[float]:
