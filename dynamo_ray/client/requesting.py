@@ -171,7 +171,10 @@ class Request:
                 self._pool.ended()
                 self._on_answer(effect.reply)
             elif effect.wait_s:
-                asyncio.get_running_loop().call_later(effect.wait_s, self._send, effect)
+                # A pause past the deadline would turn a refusal into an unknown outcome.
+                loop = asyncio.get_running_loop()
+                left_s = self._ends_at - GRACE_S - loop.time()
+                loop.call_later(max(0.0, min(effect.wait_s, left_s)), self._send, effect)
             else:
                 self._send(effect)
 

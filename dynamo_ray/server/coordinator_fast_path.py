@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from dynamo_ray import runtime
-from dynamo_ray.core.coordination.admission import EXPIRED
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
 from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
@@ -63,7 +62,7 @@ MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within
 # A request that no lease has started by then gets the usual admission at the next tick. A refusal
 # must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
-CROWDED_OUT = Refused(Code.OVERLOADED, "the request timed out in a busy coordinator's queue")
+NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
 RESTART_S = 0.002  # the time between attempts to restart a backlog that no lease serves
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
@@ -187,8 +186,12 @@ class CoordinatorFastPath:
         waiting = self._compiled.take_waiting(before)
         if waiting is not None and waiting[0].connected:
             call, kind, *fields = msgpack.unpackb(waiting[1])
-            answer = self._server.to(waiting[0], call)
-            self._server.submit(kind, fields, partial(_answer_waiting, answer), waiting[0])
+            server, now = self._server, runtime.monotonic()
+            if fields[0] <= 1000 * now:
+                answer = server.to(waiting[0], call)
+                server.answers.instrument(from_fields(kind, fields[1:]), now, answer)(NO_ROOM)
+            else:
+                server.on_message(waiting[0], call, kind, fields)
         return waiting is not None
 
     def _watch_backlog(self) -> None:
@@ -466,7 +469,3 @@ def _unpack(payload: bytes | None) -> Any:
 def fast_path_for(server: CoordinatorServer) -> CoordinatorFastPath | None:
     compiled = compiled_coordinator(server.coordinator.routing)
     return None if compiled is None else CoordinatorFastPath(server, compiled)
-
-
-def _answer_waiting(answer: Callable[[Any], Any], reply: Any) -> Any:
-    return answer(CROWDED_OUT if reply is EXPIRED else reply)
