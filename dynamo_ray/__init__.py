@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.deleting import delete_cluster
     from dynamo_ray.cluster.lifecycle import Cluster, attach, start
     from dynamo_ray.cluster.redis_urls import redis_url
-    from dynamo_ray.codecs import Codec, codec
+    from dynamo_ray.codecs import Codec, CodecLike, codec
     from dynamo_ray.core.settings import SettingsError
     from dynamo_ray.errors import (
         AuthenticationError,
@@ -86,7 +86,7 @@ _HOMES = {
     "cluster.lifecycle": ("Cluster", "attach", "start"),
     "cluster.deleting": ("delete_cluster",),
     "cluster.redis_urls": ("redis_url",),
-    "codecs": ("Codec", "codec"),
+    "codecs": ("Codec", "CodecLike", "codec"),
     "cluster.connecting": ("connect", "connect_async"),
     "core.settings": ("SettingsError",),
     "errors": (
@@ -150,6 +150,7 @@ __all__ = [
     "ClusterFullError",
     "ClusterNotFoundError",
     "Codec",
+    "CodecLike",
     "ConditionFailedError",
     "ConflictError",
     "DataDirectoryError",

@@ -90,6 +90,8 @@ EXTERNAL: dict[str, set[str]] = {
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
+    "numpy": {"codecs"},
+    "pydantic": {"codecs"},
     "greenlet": {"virtual"},
     "lupa": {"redis"},
     "uvloop": {"wire", "client", "cluster"},
@@ -265,7 +267,7 @@ def repeatable(module: Module) -> Complaints:
 
 
 def nothing_is_unpickled(module: Module) -> Complaints:
-    if not module.is_product or module.path == "dynamo_ray/codecs.py":
+    if not module.is_product or module.path == "dynamo_ray/codecs/__init__.py":
         return
     for line, name in module.imports:
         if name.split(".")[0] in UNPICKLING:
@@ -469,7 +471,7 @@ KEEPS = [
     (third_parties, "dynamo_ray/actors/node.py", "import ray\nimport asyncio"),
     (core_is_pure, CORE, "from collections.abc import Sequence\nx.open(1)"),
     (repeatable, "dynamo_ray/client/blocking.py", "import time"),
-    (nothing_is_unpickled, "dynamo_ray/codecs.py", "import cloudpickle"),
+    (nothing_is_unpickled, "dynamo_ray/codecs/__init__.py", "import cloudpickle"),
     (nothing_is_unpickled, "dynamo_ray/profiles.py", "import yaml\nyaml.safe_load('1')"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept OSError:\n    pass"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept Exception as e:\n    report(e)"),

@@ -13,20 +13,32 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Number
-from typing import Any, NamedTuple
+from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, overload
 
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 
+T = TypeVar("T")
 
-class Codec(NamedTuple):
+CodecName = Literal["objects", "bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle"]
+
+
+class CodecLike(Protocol[T]):
+    """Any object that encodes values as bytes and decodes them again."""
+
+    def encode(self, value: T, /) -> bytes: ...
+
+    def decode(self, data: bytes, /) -> T: ...
+
+
+class Codec(NamedTuple, Generic[T]):
     """A named pair of functions that encode objects as bytes and decode them again.
 
     The json and msgpack codecs decode tuples as lists, and json decodes all dict keys as strings.
     """
 
     name: str
-    encode: Callable[[Any], bytes]
-    decode: Callable[[bytes], Any]
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
 
 
 def _bytes_encode(value: Any) -> bytes:
@@ -138,13 +150,18 @@ class _Encoder:
 
     def __call__(self, value: Any) -> bytes:
         try:
-            return self.encode(value)
+            data = self.encode(value)
         except DynamoError as error:
             raise type(error)(f'codec("{self.name}"): {error}') from None
         except (TypeError, AttributeError) as error:
             raise WrongTypeError(f'codec("{self.name}"): {error}') from error
         except (ValueError, OverflowError, RecursionError) as error:
             raise BadRequestError(f'codec("{self.name}"): {error}') from error
+        if type(data) is not bytes and not _is_bytes(data):
+            raise WrongTypeError(
+                f'codec("{self.name}"): encode() must return bytes, not {type(data).__name__}'
+            )
+        return bytes(data)
 
 
 # Exceptions other than ValueError that decoders raise for invalid bytes.
@@ -180,28 +197,44 @@ class _Decoder:
             raise ValueError(f'codec("{self.name}"): {error}') from error
 
 
+def _checked(name: str, encode: Callable[[Any], bytes], decode: Callable[[Any], Any]) -> Codec[Any]:
+    return Codec(name, _Encoder(name, encode), _Decoder(name, decode))
+
+
 _CODECS = {
-    codec.name: Codec(
-        codec.name, _Encoder(codec.name, codec.encode), _Decoder(codec.name, codec.decode)
-    )
+    codec.name: codec
     for codec in (
-        Codec("bytes", _bytes_encode, bytes),
-        Codec("utf8", _utf8_encode, bytes.decode),
-        Codec("json", _json_encode, json.loads),
-        Codec("msgpack", _msgpack_encode, _msgpack_decode),
-        Codec("arrow", _arrow_encode, _arrow_decode),
-        Codec("cloudpickle", _cloudpickle_encode, _cloudpickle_decode),
+        _checked("bytes", _bytes_encode, bytes),
+        _checked("utf8", _utf8_encode, bytes.decode),
+        _checked("json", _json_encode, json.loads),
+        _checked("msgpack", _msgpack_encode, _msgpack_decode),
+        _checked("arrow", _arrow_encode, _arrow_decode),
+        _checked("cloudpickle", _cloudpickle_encode, _cloudpickle_decode),
     )
 }
 
 
-def codec(name: str) -> Codec:
-    """Return the codec called `name`: bytes, utf8, json, msgpack, arrow or cloudpickle.
+@overload
+def codec(name: str) -> Codec[Any]: ...
+@overload
+def codec(name: type[T]) -> Codec[T]: ...
+@overload
+def codec(name: CodecLike[T]) -> Codec[T]: ...
+def codec(name: Any) -> Codec[Any]:
+    """Return the codec for a name, a type, or an object that has `encode` and `decode`.
 
-    Raises BadRequestError if the name is unknown.
+    The names are objects, bytes, utf8, json, msgpack, arrow and cloudpickle. Raises
+    BadRequestError if the name is unknown or the type is not supported.
     """
-    try:
+    if isinstance(name, str) and name in _CODECS:
         return _CODECS[name]
-    except (KeyError, TypeError):
-        known = ", ".join(sorted(_CODECS))
-        raise BadRequestError(f"no codec is named {name!r}; choose one of {known}") from None
+    if name is str or name is bytes:
+        return _CODECS["utf8" if name is str else "bytes"]
+    if isinstance(name, Codec) and isinstance(name.encode, _Encoder):
+        return name
+    if callable(getattr(name, "encode", None)) and callable(getattr(name, "decode", None)):
+        return _checked(str(getattr(name, "name", type(name).__name__)), name.encode, name.decode)
+    raise BadRequestError(
+        f"no codec is named {name!r}; choose one of {', '.join(sorted(_CODECS))},"
+        " or pass a type or an object with encode() and decode()"
+    )
