@@ -95,7 +95,7 @@ async def add(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Add N to the integer stored in the exact key KEY, and print the sum.
+    """Increase the counter in the exact key KEY by N, and print the sum.
 
     A missing key counts as 0. The addition is applied only once, even if the request is retried.
     """

@@ -13,7 +13,6 @@ with silent_interrupt():
     from typing import Any, NoReturn
 
     import typer
-    from typer.core import TyperGroup
 
     from . import (
         backup,
@@ -42,24 +41,21 @@ with silent_interrupt():
         upgrade,
     )
     from .exits import Exit, exit_status_of
+    from .help import (
+        BACKUPS,
+        CLUSTERS,
+        DEMO,
+        DIRECTORIES,
+        KEYS,
+        MEMBERS,
+        MONITORING,
+        PARTITIONS,
+        Group,
+    )
     from .options import command, group, remember_target
     from .render import log, show
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
-CLUSTERS, KEYS, TRY_IT = "Clusters", "Keys", "Try it"  # section titles in --help
-
-
-# Maps command names from other tools to their equivalents here, for "Did you mean" hints.
-SYNONYMS = {"set": "put", "list": "keys", "ls": "keys", "scan": "keys", "incr": "add"}
-SYNONYMS |= dict.fromkeys(("del", "rm", "remove", "unset"), "delete")
-SYNONYMS |= {"import": "load", "export": "dump", "create": "start", "init": "start"}
-
-
-class _SuggestingGroup:
-    def resolve_command(self: Any, ctx: Any, args: list[str]) -> Any:
-        if here := SYNONYMS.get(args[0]):
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {here!r}?")
-        return super().resolve_command(ctx, args)  # type: ignore[misc]
 
 
 def _application() -> typer.Typer:
@@ -73,15 +69,13 @@ def _application() -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     remember_target(application, _show_version)
-    if front := application.registered_callback:
-        front.cls = type("Commands", (_SuggestingGroup, front.cls or TyperGroup), {})
     _add_commands(application)
     return application
 
 
 def _add_commands(application: typer.Typer) -> None:
-    def add_group(name: str, help: str = "", panel: str = CLUSTERS, **functions: Any) -> Any:
-        inner = typer.Typer(no_args_is_help=True, help=help) if help else typer.Typer()
+    def add_group(panel: str, name: str, help: str = "", **functions: Any) -> Any:
+        inner = typer.Typer(cls=Group, no_args_is_help=True, help=help) if help else typer.Typer()
         for function_name, function in functions.items():
             command(inner, function_name.replace("_", "-"))(function)
         application.add_typer(inner, name=name, rich_help_panel=panel)
@@ -91,18 +85,37 @@ def _add_commands(application: typer.Typer) -> None:
         for function in functions:
             command(application, rich_help_panel=panel)(function)
 
+    add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
+    add(CLUSTERS, upgrade.upgrade, redis_port.redis)
+    add(MONITORING, status.status, top.top, ui.ui, metrics.metrics, staleness.staleness)
     add_group(
+        MEMBERS,
         "node",
-        "Manage individual storage nodes.",
-        kill=cluster.kill,
-        snapshot=nodes.snapshot,
+        "Add, drain, remove, replace, kill or snapshot storage nodes.",
         add=changes.add,
         drain=changes.drain,
         remove=changes.remove,
         replace=changes.replace,
+        kill=cluster.kill,
+        snapshot=nodes.snapshot,
     )
-    add_group("coordinator", "Manage the pool of coordinators.", scale=coordinators.scale)
+    about = "Change the number of coordinators."
+    add_group(MEMBERS, "coordinator", about, scale=coordinators.scale)
+    ring = add_group(
+        PARTITIONS, "ring", plan=rings.plan, commit=changes.commit, transfers=changes.transfers
+    )
+    group(ring, rings.ring)
+    add(PARTITIONS, status.where, copies.verify)
     add_group(
+        PARTITIONS,
+        "repair",
+        "Compare replicas and repair their differences.",
+        run=copies.repair_run,
+        status=copies.repair_status,
+        accept_loss=copies.accept_loss,
+    )
+    add_group(
+        DIRECTORIES,
         "data",
         "Inspect, verify or repair the data directories of stopped nodes.",
         inspect=directories.inspect,
@@ -110,6 +123,7 @@ def _add_commands(application: typer.Typer) -> None:
         repair=directories.repair,
     )
     add_group(
+        BACKUPS,
         "backup",
         "Create, list, verify or restore backups of a cluster.",
         create=backup.create,
@@ -117,26 +131,11 @@ def _add_commands(application: typer.Typer) -> None:
         verify=backup.verify,
         restore=backup.restore,
     )
-    ring = add_group("ring", plan=rings.plan, commit=changes.commit, transfers=changes.transfers)
-    group(ring, rings.ring)
-    add_group(
-        "repair",
-        "Compare replicas and repair their differences.",
-        run=copies.repair_run,
-        status=copies.repair_status,
-        accept_loss=copies.accept_loss,
-    )
-    about = "Test a simulated cluster under injected faults."
-    add_group("sim", about, TRY_IT, run=simulate.run, soak=simulate.soak)
-    add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
-    add(CLUSTERS, upgrade.upgrade, redis_port.redis)
     add(KEYS, keys.get, keys.put, keys.delete, prefixes.keys, exact.add)
-    add(KEYS, exact.renew, exact.wait, locks.lock)
-    add(KEYS, bulk.load, bulk.dump)
-    add(CLUSTERS, status.status)
-    add(KEYS, status.where)
-    add(CLUSTERS, top.top, ui.ui, metrics.metrics, staleness.staleness, copies.verify)
-    add(TRY_IT, demo.demo, status.version)
+    add(KEYS, exact.renew, exact.wait, locks.lock, bulk.load, bulk.dump)
+    add(DEMO, demo.demo, status.version)
+    about = "Test a simulated cluster under injected faults."
+    add_group(DEMO, "sim", about, run=simulate.run, soak=simulate.soak)
 
 
 def _show_version() -> None:

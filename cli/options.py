@@ -15,8 +15,8 @@ from functools import wraps
 from typing import Annotated, Any, get_type_hints
 
 import typer
-from typer.core import TyperCommand, TyperGroup
 
+from .help import Command, Group
 from .interrupts import silent_interrupt
 
 TTL_MAX_S = 100 * 366 * 24 * 3600  # copied from the library, which is slow to import
@@ -190,7 +190,7 @@ def command(
     def register(function: Callable[..., Any]) -> Callable[..., Any]:
         spread = _expand_groups(function)
         kwargs = {
-            "cls": _strict_class(TyperCommand, spread),
+            "cls": _strict_class(Command, spread),
             "context_settings": SETTINGS,
             **settings,
         }
@@ -212,7 +212,7 @@ def group(app: typer.Typer, function: Callable[..., Any]) -> None:
     spread = _expand_groups(function)
     _set_signature(alone, list(inspect.signature(spread).parameters.values()))
     alone.__doc__ = function.__doc__
-    app.callback(cls=_strict_class(TyperGroup, alone), invoke_without_command=True)(alone)
+    app.callback(cls=_strict_class(Group, alone), invoke_without_command=True)(alone)
 
 
 def remember_target(app: typer.Typer, version: Callable[[], None]) -> None:
@@ -235,7 +235,7 @@ def remember_target(app: typer.Typer, version: Callable[[], None]) -> None:
         *_options_of(Target),
     ]
     _set_signature(front, parameters)
-    app.callback(cls=_strict_class(TyperGroup, front))(front)
+    app.callback(cls=_strict_class(Group, front))(front)
 
 
 def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -11,7 +11,7 @@ import typer
 from typer.main import get_command
 
 import dynamo_ray
-from cli.main import SYNONYMS, _application
+from cli.main import _application
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.profiles import Profile, save_profile
 from tests.cli.conftest import Command
@@ -98,13 +98,6 @@ def test_empty_argument_is_refused_except_where_allowed(
             with pytest.raises(typer.BadParameter) as refused:
                 whole.main(arguments, "dynamo-ray", standalone_mode=False)
             assert refused.value.param.name == parameter and not done, arguments
-
-
-def test_command_name_of_other_tools_suggests_equivalent(dr: Command) -> None:
-    commands = get_command(_application()).commands  # type: ignore[attr-defined]
-    assert not SYNONYMS.keys() & commands.keys() and {*SYNONYMS.values()} <= commands.keys()
-    done = dr("set", "key", "value")
-    assert done.code == 2 and "No such command 'set'. Did you mean 'put'?" in done.err
 
 
 def test_start_treats_empty_options_as_omitted(dr: Command) -> None:
