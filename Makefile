@@ -16,7 +16,7 @@ cut ?= 12
 ray ?= 2.60.0
 python ?= python3.13
 
-.PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test packages
+.PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
@@ -30,7 +30,7 @@ help:
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
 	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters (overnight)'
-	@echo 'make packages      build a source archive and a manylinux wheel in build/packages'
+	@echo 'make wheel         build a manylinux wheel and a source archive in build/packages'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
 demo: setup
@@ -82,13 +82,15 @@ soak: setup
 
 # Public indexes refuse the tag `linux` of a compiled wheel. auditwheel finds the oldest glibc that
 # the wheel works with, and tags it so.
-packages: setup
+wheel: setup
 	@rm -rf build/packages build/untagged
 	@$(run) venv build/tools && build/tools/bin/pip install --quiet auditwheel build patchelf twine
 	@DYNAMO_RAY_NATIVE=1 build/tools/bin/python -m build --outdir build/untagged
 	@PATH="$(CURDIR)/build/tools/bin:$$PATH" auditwheel repair -w build/packages build/untagged/*.whl
 	@mv build/untagged/*.tar.gz build/packages
 	@build/tools/bin/twine check --strict build/packages/*
+
+packages: wheel
 
 setup:
 	@.ci/setup

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import Cluster
 
 NO_SCRIPTS = (
-    "Lua scripts, which most Redis locks use, are refused: install dynamo-ray[lua] on every"
+    "Lua scripts, which most Redis locks use, are refused: run `pip install lupa` on every"
     " machine, then run `dynamo-ray upgrade --all`"
 )
 

@@ -384,7 +384,7 @@ def version(as_json: bool = JSON) -> None:
     from importlib import metadata
 
     import dynamo_ray
-    from dynamo_ray.native import has_poller, why_unused
+    from dynamo_ray.native import advice, has_poller, why_unused
     from dynamo_ray.native.openssl import has_native_cipher
 
     found = {"dynamo-ray": dynamo_ray.__version__}
@@ -408,5 +408,6 @@ def version(as_json: bool = JSON) -> None:
     if as_json:
         render.show_json(found | ({"no_native_lane": why} if why else {}))
     else:
+        [why] = advice() or [why]
         for name, text in (found | ({"lane": f"Python: {why}"} if why else {})).items():
             render.show(f"{name:<11} {text}")

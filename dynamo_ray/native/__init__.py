@@ -40,6 +40,13 @@ def why_unused() -> str:
     return f"{ENVIRONMENT}=0 is set" if os.environ.get(ENVIRONMENT) == "0" else found()[1]
 
 
+def advice() -> list[str]:
+    """Return a warning if the C extension is missing, unless the user has switched it off."""
+    if os.environ.get(ENVIRONMENT) == "0" or not (why := found()[1]):
+        return []
+    return [f"without the C extension, requests take several times the CPU time: {why}"]
+
+
 def has_poller() -> bool:
     """Return whether an event loop can serve requests in C while it waits (poller.c)."""
     return hasattr(module(), "Poller")

@@ -1,7 +1,7 @@
 """A hatchling build hook that compiles the optional C extension.
 
 If compiling fails, the wheel is pure Python, which behaves the same but is slower. The reason is
-stored in the wheel for `dynamo-ray version`, because pip shows it only with --verbose.
+stored in the wheel for `start`, `status` and `version`, because pip and uv hide a build's output.
 DYNAMO_RAY_NATIVE=0 skips compiling, and the values in REQUIRED_BUILDS make a compile error fatal.
 
 A wheel with the extension is tagged with the Python version and platform that built it.
@@ -23,6 +23,8 @@ MODULE = "dynamo_ray.native._compiled"
 FILE = f"dynamo_ray/native/_compiled{sysconfig.get_config_var('EXT_SUFFIX') or '.so'}"
 # If the library is not built, this file holds the reason.
 NOTE = "dynamo_ray/native/_compiled.txt"
+# Otherwise pip and uv would reuse the wheel that they built without the extension.
+REINSTALL = "then install dynamo_ray again with --force-reinstall --no-deps --no-cache-dir"
 
 # -DNDEBUG is explicit, because a user's CFLAGS replace Python's own flags, which include it.
 NORMAL = ["-DNDEBUG"]
@@ -50,7 +52,7 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
             if wanted == "0":
                 raise RuntimeError(
                     f"compiling the C extension is disabled by {ENVIRONMENT}=0; to build it, unset"
-                    " that environment variable and reinstall"
+                    " that environment variable"
                 )
             sources = Path(self.root, "dynamo_ray", "native")
             flags = REQUIRED_BUILDS.get(wanted, NORMAL)
@@ -60,10 +62,8 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
                 raise
             reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
             name, output = NOTE, Path(self._folder.name, "note")
-            output.write_text(f"it was not built during installation: {reason}\n")
-            self.app.display_warning(
-                f"dynamo-ray was installed without its C library: {output.read_text().strip()}"
-            )
+            output.write_text(f"{reason}, {REINSTALL}\n")
+            self.app.display_warning(f"dynamo-ray is built without its C extension: {reason}")
         if is_editable:
             Path(self.root, name).write_bytes(output.read_bytes())
         else:
@@ -79,6 +79,7 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
 def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     """Compile the C files in `sources` into `folder`, and return the path of the library."""
     from setuptools import Distribution, Extension
+    from setuptools.errors import CCompilerError
 
     # Load it by path, because the package is not installed where a wheel is built.
     checksum = runpy.run_path(str(sources / "sources.py"))["checksum_of"](sources)
@@ -96,8 +97,28 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     command.ensure_finalized()
     if not any(Path(one, "Python.h").exists() for one in command.include_dirs):
         raise FileNotFoundError(
-            "the C header Python.h is missing; install Python's development headers"
-            " (Debian, Ubuntu: apt install python3-dev)"
+            "Python.h was not found; install Python's headers and a C compiler"
+            " (apt install gcc python3-dev)"
         )
-    command.run()
+    try:
+        command.run()
+    except (CCompilerError, OSError) as error:  # its text is the compiler's whole command line
+        raise RuntimeError(
+            "no working C compiler was found; install one (apt install gcc)"
+            if not _works(command.compiler, folder)
+            else f"the C compiler failed; fix the errors that a build with {ENVIRONMENT}=1 shows"
+        ) from error
     return Path(command.get_ext_fullpath(MODULE))
+
+
+def _works(compiler: Any, folder: str) -> bool:
+    """Return whether the compiler can translate a trivial file."""
+    from setuptools.errors import CCompilerError
+
+    source = Path(folder, "trial.c")
+    source.write_text("#include <stdlib.h>\n")
+    try:
+        compiler.compile([str(source)], output_dir=folder)
+    except (CCompilerError, OSError):
+        return False
+    return True

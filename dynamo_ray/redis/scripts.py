@@ -31,10 +31,7 @@ MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
 # After NOSCRIPT, redis-py loads the script and tries once more, maybe on another connection. So
 # SCRIPT LOAD also stores the source for a while, where the other coordinators find it.
 SHARED_S = 60
-NO_LUA = (
-    "ERR scripts need the package lupa; run `pip install 'dynamo-ray[lua]'` on every machine of"
-    " the cluster"
-)
+NO_LUA = "ERR scripts need the package lupa; run `pip install lupa` on every machine of the cluster"
 # All flags but no-writes change nothing here.
 _FLAGS = b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys", b"no-writes"
 _SHEBANG = re.compile(rb"#!lua(?: +flags=(?:(?:%b),?)*+)? *\r?" % b"|".join(_FLAGS))

@@ -246,5 +246,5 @@ def test_cache_evicts_the_least_recently_used_script(monkeypatch):
 
 def test_without_lupa_the_error_says_what_to_install(monkeypatch):
     monkeypatch.setattr(scripts, "find_spec", lambda name: None)
-    with pytest.raises(CommandError, match=r"pip install 'dynamo-ray\[lua\]'"):
+    with pytest.raises(CommandError, match="pip install lupa"):
         ScriptCache().load(b"return 1", new_budget())
