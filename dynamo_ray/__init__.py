@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
     from dynamo_ray.client.crdt.contents import shared_contents
     from dynamo_ray.client.exact import AsyncExactKeys
+    from dynamo_ray.client.locks import AsyncLock, Lock
     from dynamo_ray.client.results import CONCURRENT, ExactFound, ExactWritten, Found, Written
     from dynamo_ray.client.spans import as_spans
     from dynamo_ray.client.traces import Trace
@@ -60,6 +61,8 @@ if TYPE_CHECKING:
         DynamoError,
         InvalidContextError,
         KeyTooLargeError,
+        LockBusyError,
+        LockLostError,
         NotANumberError,
         OperationTimeoutError,
         OverloadedError,
@@ -106,6 +109,8 @@ _HOMES = {
         "DynamoError",
         "InvalidContextError",
         "KeyTooLargeError",
+        "LockBusyError",
+        "LockLostError",
         "NotANumberError",
         "OperationTimeoutError",
         "OverloadedError",
@@ -116,6 +121,7 @@ _HOMES = {
         "WrongTypeError",
     ),
     "client.results": ("CONCURRENT", "ExactFound", "ExactWritten", "Found", "Written"),
+    "client.locks": ("AsyncLock", "Lock"),
     "client.spans": ("as_spans",),
     "client.traces": ("Trace",),
     "client.exact": ("AsyncExactKeys",),
@@ -134,6 +140,7 @@ __all__ = [
     "CONCURRENT",
     "AsyncClient",
     "AsyncExactKeys",
+    "AsyncLock",
     "AsyncSharedDict",
     "AsyncSharedFlag",
     "AsyncSharedSet",
@@ -161,6 +168,9 @@ __all__ = [
     "Found",
     "InvalidContextError",
     "KeyTooLargeError",
+    "Lock",
+    "LockBusyError",
+    "LockLostError",
     "NodeStatus",
     "NotANumberError",
     "OperationTimeoutError",

@@ -170,6 +170,33 @@ class NotANumberError(DynamoError, ValueError):
         self.key = key
 
 
+class LockBusyError(DynamoError, TimeoutError):
+    """A lock was still held after `wait_s`. `holder` is the value of its key."""
+
+    retryable = True
+
+    def __init__(self, key: bytes, holder: bytes) -> None:
+        super().__init__(
+            f"the lock {_named(key)} is held by {_named(holder)};"
+            " try again later, or pass a longer wait_s"
+        )
+        self.key = key
+        self.holder = holder
+
+
+class LockLostError(DynamoError):
+    """A lock was lost. `reason` says how, and `holder` names the next holder if that is known."""
+
+    def __init__(self, key: bytes, reason: str, holder: bytes | None = None) -> None:
+        super().__init__(
+            f"the lock {_named(key)} is lost ({reason});"
+            " check the work that was done under it, and take the lock again"
+        )
+        self.key = key
+        self.reason = reason
+        self.holder = holder
+
+
 def _named(key: str | bytes | None) -> str:
     if isinstance(key, bytes):
         with suppress(UnicodeDecodeError):

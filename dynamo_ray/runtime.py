@@ -40,6 +40,11 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def uptime_s() -> float:
+    """Return monotonic time that includes time in suspend, if the system supports that."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
 def rng() -> Random:
     """Return the process-wide random number generator. It is not suitable for secrets."""
     return _random

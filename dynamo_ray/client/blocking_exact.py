@@ -9,6 +9,7 @@ from dynamo_ray.client.background import detach_call
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.exact import AsyncExactKeys, wait_limit_of
 from dynamo_ray.client.first_seen import prepare_call
+from dynamo_ray.client.locks import Lock
 from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import Key, items_of, read_keys
@@ -120,6 +121,10 @@ class ExactKeys(BlockingMethods):
     @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Key, int], **options: Any) -> Any:
         return self._call_many("add_many", items_of(amounts, "add_many"), **options)
+
+    @documented_like(AsyncExactKeys.lock)
+    def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:
+        return Lock(self, key, ttl_s, wait_s)
 
     @documented_like(AsyncExactKeys.first_seen)
     def first_seen(

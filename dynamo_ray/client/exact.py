@@ -14,6 +14,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.exact_operations import ExactResult, ForgottenError, found_of
 from dynamo_ray.client.first_seen import Call, SeenSet, checked_text, prepare_call
+from dynamo_ray.client.locks import AsyncLock
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
@@ -271,6 +272,16 @@ class AsyncExactKeys:
             await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
         with budget.step() as left_s:
             return await self.get(key, timeout_s=left_s)
+
+    def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> AsyncLock:
+        """Return a context manager that holds the exact key `key` as a cluster-wide lock.
+
+        Entering waits for the lock, and raises LockBusyError if it is still held after `wait_s`.
+        The lock is renewed in the background, and expires `ttl_s` after its holder has died. Its
+        `version` is a fencing token. If it cannot be renewed, `is_held`, `check` and `wait_lost`
+        say so before it expires, and leaving the block raises LockLostError.
+        """
+        return AsyncLock(self, key, ttl_s, wait_s)
 
     # ---- many keys (not atomic across keys)
 

@@ -70,6 +70,7 @@ def _runtime(world: World) -> dict[str, Any]:
 
     return {
         "monotonic": monotonic,
+        "uptime_s": monotonic,
         "wall_s": wall_s,
         "wall_ms": lambda: int(wall_s() * 1000),
         "thread_s": lambda: 0.0,
