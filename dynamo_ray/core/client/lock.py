@@ -1,8 +1,8 @@
-"""The decisions of one holder of a lock: an exact key with a lifetime, whose value names the holder.
+"""The decisions of one holder of a lock, an exact key with a lifetime and the holder's name.
 
 The machine asks for one request at a time. Every write is conditional, either on the key's absence
 or on a version that was seen with this holder's value, so it cannot touch another's lock. The lease
-is counted from before the request that was confirmed last (rule lock-ends-first).
+is counted from before the request that was confirmed last.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Terms(NamedTuple):
     retry_s: float = 0.0
     """For how long failed requests to take or release the lock are repeated, even after wait_s."""
     is_fenced: bool = False
-    """All the holder's writes are fenced. It needs no notice, and may resume after a late renewal."""
+    """The holder's writes are fenced. It needs no notice, and may resume after a late renewal."""
 
     @property
     def notice_s(self) -> float:
