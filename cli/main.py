@@ -150,6 +150,9 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         _prepare_streams()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
+        from dynamo_ray.ray_options import keep_quiet
+
+        keep_quiet()
         _application()(args, prog_name="dynamo-ray")
     except SystemExit as stop:
         if stop.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C

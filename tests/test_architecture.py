@@ -54,6 +54,8 @@ LAYERS |= {
     "errors": BASE - {"errors"},
     "lazily": set(),
     "moved": set(),
+    "ray_options": set(),
+    "ray_internals": set(),
     "codecs": BASE,
     "resolvers": BASE,
     "profiles": BASE,
@@ -78,6 +80,9 @@ LAYERS |= {
     | {"resolvers", "native", "sim", "watch"}
     | BASE,
 }
+for layer in ("actors", "cluster", "cli"):
+    LAYERS[layer] |= {"ray_options"}
+LAYERS["actors"] |= {"ray_internals"}
 
 # Third-party package -> the layers that may import it. Unlisted packages are forbidden.
 EXTERNAL: dict[str, set[str]] = {

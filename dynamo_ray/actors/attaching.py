@@ -6,11 +6,10 @@ this module probes the address first, and turns each failure into a message that
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import ray
@@ -25,10 +24,10 @@ from ray._raylet import (  # type: ignore[attr-defined]
 )
 
 from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
-from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.ray_selection import check_process, wanted_address
-from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
+from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles import LOCAL_ADDRESS
+from dynamo_ray.ray_options import IMPLICIT, QUIET, with_defaults
 from dynamo_ray.server.ray_settings import DAY_S
 
 PROBE_S = 5.0
@@ -54,11 +53,12 @@ def detach_ray() -> None:
     ray.shutdown()
 
 
-def attach_ray(address: str | None = None) -> bool:
+def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT) -> bool:
     """Connect this process to the Ray cluster at `address`, by default the one at RAY_ADDRESS.
 
     Returns False if it was connected already. Raises AuthenticationError if Ray rejects the token,
     and ClusterNotFoundError if no compatible Ray cluster answers. Never starts a Ray cluster.
+    `options` are those of `ray.init`.
     """
     check_process()
     if ray.is_initialized():
@@ -90,16 +90,15 @@ def attach_ray(address: str | None = None) -> bool:
             _probe(host, port)
             _check_version(wanted)
         with preserve_handlers():
-            ray.init(
-                address=wanted,
-                namespace=NAMESPACE,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-            )
+            ray.init(address=wanted, **with_defaults(options))
     except ClusterNotFoundError:
         raise
     except Exception as error:
         ray.shutdown()  # clean up a partial connection
+        if options not in ({}, IMPLICIT, QUIET) and isinstance(error, TypeError | ValueError):
+            raise BadRequestError(
+                f"Ray refused an option ({error}); check {', '.join(options)}"
+            ) from error
         raise _connect_error(error, wanted) from error
     return True
 

@@ -18,6 +18,7 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.ray_internals import keep_output_from_drivers
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -28,6 +29,7 @@ RETRY_S, MAX_RETRY_S = 1.0, 15.0
 
 class HostedServer:
     def __init__(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        keep_output_from_drivers()
         self.server: Any = None
         self.problem = ""
         self._is_closing = False

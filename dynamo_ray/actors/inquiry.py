@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from dynamo_ray import subprocesses
+from dynamo_ray import ray_options, subprocesses
+from dynamo_ray.actors.ray_selection import attach_to_ray_of
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import similar
 
@@ -57,7 +58,7 @@ def answer(cluster: str, ray_address: str) -> None:
     try:
         from dynamo_ray.actors import fleet
 
-        fleet.attach_ray(ray_address)
+        fleet.attach_ray(ray_address, ray_options.QUIET)
         result = as_values(locate(cluster))
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
@@ -77,10 +78,11 @@ def as_values(place: ClusterInfo) -> dict[str, Any]:
 
 
 def locate(cluster: str) -> ClusterInfo:
-    """Return the charter, view and secrets of a cluster in the connected Ray cluster.
+    """Return the charter, view and secrets of a cluster, after joining its Ray cluster if needed.
 
     Raises ClusterNotFoundError, whose message suggests similar cluster names if there are any.
     """
+    attach_to_ray_of(cluster, None)
     from dynamo_ray.actors import fleet
 
     try:

@@ -9,7 +9,6 @@ reach it and it survives a change of the machine's IP address. It sends nothing 
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import re
 import secrets
@@ -21,16 +20,17 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from dynamo_ray.actors.offline_ray import RAY_COMMAND, offline, replaced
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles import write_private
+from dynamo_ray.ray_options import QUIET, with_defaults
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 START_S = 90.0
@@ -57,44 +57,48 @@ LOCAL = ("127.0.0.1", "localhost")
 # Ray prefers a token from this variable to one from RAY_AUTH_TOKEN_PATH.
 TOKEN = "RAY_AUTH_TOKEN"
 PROC = Path("/proc")
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _with_retry(start: Callable[[], T]) -> Callable[[], T]:
+def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
     @wraps(start)
-    def start_with_retry() -> T:
+    def start_with_retry(*args: P.args, **options: P.kwargs) -> T:
         try:
-            return start()
+            return start(*args, **options)
         except UnavailableError as error:
             if STARTUP_TIMEOUT not in str(error):
                 raise
-            return start()  # faster now, as its files are in the page cache
+            return start(*args, **options)  # faster now, as its files are in the page cache
 
     return start_with_retry
 
 
 @_with_retry
-def start_here() -> None:
-    """Start a local Ray cluster that lasts until this process exits, and connect to it."""
+def start_here(options: Mapping[str, Any] = QUIET) -> None:
+    """Start a local Ray cluster that lasts until this process exits, and connect to it.
+
+    `options` are those of `ray.init`.
+    """
     for name, value in RAY_SETTINGS.items():
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
 
-    temp_dir = tempfile.mkdtemp(prefix="dr", dir="/tmp")
+    parent = Path(options.get("_temp_dir") or "/tmp").absolute()
+    parent.mkdir(parents=True, exist_ok=True)
+    temp_dir = tempfile.mkdtemp(prefix="dr", dir=parent)  # only this folder is deleted at exit
+    settings: dict[str, Any] = {
+        "num_cpus": os.cpu_count() or 1,
+        "include_dashboard": False,
+        "object_store_memory": OBJECT_STORE_BYTES,
+        **with_defaults(options),
+        "_temp_dir": temp_dir,
+    }
     atexit.register(_stop_local, temp_dir, os.getpid())
     keep_token_private(make=True)
     try:
-        with preserve_handlers(), _loopback_only(), offline():
-            ray.init(
-                address="local",
-                namespace="dynamo_ray",
-                num_cpus=os.cpu_count() or 1,
-                include_dashboard=False,
-                object_store_memory=OBJECT_STORE_BYTES,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-                _temp_dir=temp_dir,
-            )
+        with preserve_handlers(), _loopback_only(), offline(bool(settings["include_dashboard"])):
+            ray.init(address="local", **settings)
     except Exception as error:  # Ray has no specific type for this error
         if STARTUP_TIMEOUT not in str(error):
             raise

@@ -16,10 +16,11 @@ RAY_COMMAND = (sys.executable, "-P", __file__)
 
 
 @contextmanager
-def offline() -> Iterator[None]:
+def offline(has_dashboard: bool = False) -> Iterator[None]:
     """Keep a Ray node that is started in the block from contacting other machines.
 
-    The node has no dashboard, and no labels for the type and topology of TPUs.
+    The node has no labels for the type and topology of TPUs. With `has_dashboard`, Ray's API server
+    runs, and sends its requests.
     """
     from ray._private.accelerators import tpu
     from ray._private.node import Node
@@ -27,7 +28,8 @@ def offline() -> Iterator[None]:
     # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
     # Even if those are disabled, it queries the metadata servers of three clouds, and after
     # `ray start` it reports to Ray's makers that they are disabled.
-    with replaced(Node, "start_api_server", _skip), replaced(tpu, "_get_tpu_metadata", _skip):
+    server = Node.start_api_server if has_dashboard else _skip
+    with replaced(Node, "start_api_server", server), replaced(tpu, "_get_tpu_metadata", _skip):
         yield
 
 

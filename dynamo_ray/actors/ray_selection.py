@@ -5,13 +5,27 @@ Ray is imported only to connect.
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
 
 from dynamo_ray import forks, green
-from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
-from dynamo_ray.profiles import LOCAL_ADDRESS, is_kept, load_profile, missing, mount_missing
+from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError
+from dynamo_ray.profiles import (
+    LOCAL_ADDRESS,
+    is_kept,
+    load_profile,
+    missing,
+    mount_missing,
+    similar,
+)
+from dynamo_ray.ray_options import IMPLICIT, StartOptions
+
+# The options with which `start` or `attach` last joined Ray, as text, by the id of that driver.
+_applied: dict[str, dict[str, str]] = {}
 
 
 class _Forked:
@@ -93,7 +107,49 @@ def needs_new_ray(ray_address: str | None) -> bool:
     return is_local or not is_chosen(ray_address)
 
 
-def ensure(ray_address: str | None) -> bool:
+def check_options(function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+    """Raise WrongTypeError for an option that neither `function` nor `ray.init` has."""
+    known = [*StartOptions.__annotations__]
+    if options.keys() <= {*known}:
+        return
+    import ray  # a later release may have more options
+
+    for one in (function, ray.init):
+        parameters = inspect.signature(one).parameters.values()
+        known += [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
+    for name in options:
+        if name not in known:
+            hint = similar(name, known) or "see its documentation and that of ray.init"
+            raise WrongTypeError(
+                f"{function.__name__}() got an unexpected keyword argument {name!r}; {hint}"
+            )
+
+
+@contextmanager
+def _applying(options: Mapping[str, Any]) -> Iterator[None]:
+    """Remember the options with which the block joins Ray, or refuse those that come too late."""
+    if options is IMPLICIT or not options:
+        yield
+        return
+    given = {name: repr(value) for name, value in options.items() if value is not None}
+    given.pop("ignore_reinit_error", None)
+    if not is_connected():
+        yield
+        _applied.clear()
+        _applied[sys.modules["ray"].get_runtime_context().get_worker_id()] = given
+        return
+    context = sys.modules["ray"].get_runtime_context()
+    applied = {**_applied.get(context.get_worker_id(), {}), "namespace": repr(context.namespace)}
+    late = [name for name in given if given[name] != applied.get(name)]
+    if late and not options.get("ignore_reinit_error"):
+        raise BadRequestError(
+            f"this process is connected to Ray already, so {', '.join(late)} cannot take effect;"
+            " give Ray's options to the call that connects first, or pass ignore_reinit_error=True"
+        )
+    yield
+
+
+def ensure(ray_address: str | None, options: Mapping[str, Any] = IMPLICIT) -> bool:
     """Connect to the Ray cluster at `ray_address` or RAY_ADDRESS, or else start a local one.
 
     As in Ray, the address "local" starts a local one, too. An existing connection is kept. Returns
@@ -103,15 +159,19 @@ def ensure(ray_address: str | None) -> bool:
     if needs_new_ray(ray_address):
         from dynamo_ray.actors.local_ray import start_here
 
-        start_here()
+        with _applying(options):
+            start_here(options)
         return True
     from dynamo_ray.actors import fleet
 
-    fleet.attach_ray(ray_address)
+    with _applying(options):
+        fleet.attach_ray(ray_address, options)
     return False
 
 
-def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
+def attach_to_ray_of(
+    cluster: str, ray_address: str | None, options: Mapping[str, Any] = IMPLICIT
+) -> None:
     """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray."""
     check_process()
     if not is_chosen(ray_address):
@@ -125,4 +185,5 @@ def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
         ray_address = profile.ray_address if profile else None
     from dynamo_ray.actors import fleet
 
-    fleet.attach_ray(ray_address)
+    with _applying(options):
+        fleet.attach_ray(ray_address, options)

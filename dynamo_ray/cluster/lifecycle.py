@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, Unpack
 
 from dynamo_ray import profiles
 from dynamo_ray.actors import ray_selection
@@ -56,9 +56,11 @@ from dynamo_ray.errors import (
     DynamoError,
     WrongTypeError,
 )
+from dynamo_ray.ray_options import AttachOptions, StartOptions
 from dynamo_ray.wire.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
+REPR_S = 2.0
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -259,7 +261,12 @@ class Cluster(NodeChanges):
         self.stop()
 
     def __repr__(self) -> str:
-        count = len(self.charter.members)
+        if self._is_stopped:
+            return f"Cluster({self.name!r}, stopped)"
+        try:  # the charter has only the first nodes, and any process can add or remove one
+            count = run_in_thread(_count_nodes(self.addresses, self.token))
+        except DynamoError:
+            return f"Cluster({self.name!r}, not answering)"
         return f"Cluster({self.name!r}, {count} node{'s' * (count != 1)})"
 
 
@@ -272,7 +279,7 @@ def start(
     w: int | None = None,
     coordinators: int | None = None,
     data_dir: str | os.PathLike[str] | None = None,
-    durability: str | None = None,
+    durability: Literal["memory", "written", "synced"] | None = None,
     partitions: int | None = None,
     zones: Sequence[str] = (),
     weights: Sequence[float] = (),
@@ -287,6 +294,7 @@ def start(
     redis_port: int | str | None = None,
     spread: bool = False,
     follow_machines: bool | float | None = None,
+    **ray_options: Unpack[StartOptions],
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
 
@@ -299,7 +307,8 @@ def start(
     `partitions`, `limits` and `times` are described in docs/settings.md.
 
     Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
-    connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one.
+    connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one. Further
+    options, such as `namespace` and `runtime_env`, go to `ray.init`; see `attach`.
 
     `node_memory` limits the memory that nodes fill with data. A size such as "2GB" applies to each
     node. A percentage (default "50%") of the machine's memory is shared by the nodes on it. Later
@@ -328,6 +337,7 @@ def start(
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
+    ray_selection.check_options(start, ray_options)
     profiles.check_name(name)
     exist_ok = bool_of("exist_ok", exist_ok)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
@@ -354,7 +364,9 @@ def start(
     check_names(Times, "times", arguments.settings["times"])
     folder = profiles.data_dir_to_start(name) if data_dir is None else Path(data_dir)
     with profiles.starting(str(folder.absolute()), name, wait=exist_ok):
-        return _start(name, arguments, coordinator_names, folder, host, exist_ok, ray_address)
+        return _start(
+            name, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
+        )
 
 
 def _start(
@@ -365,6 +377,7 @@ def _start(
     host: str | None,
     exist_ok: bool,
     ray_address: str | None,
+    ray_options: StartOptions,
 ) -> Cluster:
     if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
         profiles.check_mounted(name, folder)
@@ -374,11 +387,13 @@ def _start(
         if ray_selection.is_chosen(ray_address):  # "local" rules out the Ray cluster it may run in
             directory.check_not_running(folder, name)
         elif directory.is_running(folder):
+            if exist_ok:
+                ray_selection.attach_to_ray_of(name, None, ray_options)
             return _running(name, arguments, exist_ok)
         directory.check_writable(folder)
         redis.check_free(arguments, host or LOOPBACK)
     clear_abandoned()
-    owns_ray = ray_selection.ensure(ray_address)
+    owns_ray = ray_selection.ensure(ray_address, ray_options)
     from dynamo_ray.actors import fleet
 
     if fleet.member_names(name, fleet.NODE):
@@ -433,8 +448,10 @@ def _start(
 def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
     """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
     if not exist_ok:
-        how = "pass exist_ok=True to set its Redis port" if arguments.redis_port else "attach to it"
-        raise ClusterExistsError(f"cluster {name!r} is running already; {how}, or stop it first")
+        aim = "set its Redis port" if arguments.redis_port else "attach to it"
+        raise ClusterExistsError(
+            f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
+        )
     cluster = attach(name)
     arguments.check(cluster.charter)
     arguments.check_running(name, cluster.node_memory, cluster.encrypt)
@@ -445,14 +462,21 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
     return cluster
 
 
-def attach(name: str | None = None, *, ray_address: str | None = None) -> Cluster:
+def attach(
+    name: str | None = None, *, ray_address: str | None = None, **ray_options: Unpack[AttachOptions]
+) -> Cluster:
     """Return a handle to the running cluster `name`, or by default to the only running cluster.
 
     Looks in the Ray cluster that this process is connected to, or the one at `ray_address` or
     RAY_ADDRESS, or else the one recorded by `start` on this machine. Raises ClusterNotFoundError.
+
+    Connects this process to Ray as `ray.init` does, and takes its options, such as `namespace` and
+    `runtime_env`. If the process is connected already, options that would change the connection
+    raise BadRequestError, unless `ignore_reinit_error` is set.
     """
+    ray_selection.check_options(attach, ray_options)
     name = profiles.check_name(only_cluster() if name is None else name)
-    ray_selection.attach_to_ray_of(name, ray_address)
+    ray_selection.attach_to_ray_of(name, ray_address, ray_options)
     from dynamo_ray.actors import fleet, inquiry
 
     try:
@@ -487,6 +511,14 @@ def status(addresses: Sequence[str], token: str) -> Status:
 
     status: Status = run_in_thread(query())
     return status
+
+
+async def _count_nodes(addresses: Sequence[str], token: str) -> int:
+    client = await open_async(_way(addresses, token, timeout_s=REPR_S), members_only=True)
+    try:
+        return len(client.session.placement().ring.members)
+    finally:
+        await client.close(0)
 
 
 def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterator[list[bytes]]:

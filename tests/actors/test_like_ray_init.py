@@ -1,0 +1,133 @@
+"""Tests that `start` and `attach` behave like `ray.init` for a user's program."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, get_args, get_type_hints
+
+import pytest
+import ray
+
+import dynamo_ray
+from dynamo_ray.actors import local_ray, ray_selection
+from dynamo_ray.core.settings import Durability
+from tests.upgrade.releases import COMMAND
+
+Run = Callable[..., str]
+
+
+@pytest.mark.parametrize(
+    ("call", "wrong", "right"),
+    [
+        ("attach", "namespce", "namespace"),
+        ("attach", "address", "ray_address"),
+        ("start", "durabilty", "durability"),
+    ],
+)
+def test_misspelt_option_is_refused(call: str, wrong: str, right: str) -> None:
+    with pytest.raises(TypeError, match=f"argument '{wrong}'; did you mean '{right}'"):
+        getattr(dynamo_ray, call)("a", **{wrong: "x"})
+
+
+def test_option_of_a_later_ray_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray, "init", lambda *, novelty=None: None)
+    ray_selection.check_options(dynamo_ray.attach, {"novelty": 1})
+
+
+def test_type_of_durability_lists_all_levels() -> None:
+    levels, _ = get_args(get_type_hints(dynamo_ray.start)["durability"])
+    assert get_args(levels) == tuple(Durability.__members__)
+
+
+def test_options_replace_the_defaults_of_a_local_ray(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    given: dict[str, Any] = {}
+    monkeypatch.setattr(ray, "init", given.update)
+    monkeypatch.setattr(local_ray.atexit, "register", lambda *_: None)
+    monkeypatch.setattr(local_ray, "keep_token_private", lambda make: None)
+    local_ray.start_here({"num_cpus": 77, "_temp_dir": str(tmp_path)})
+    assert given["num_cpus"] == 77 and "namespace" not in given
+    assert Path(given["_temp_dir"]).parent == tmp_path, "the user's folder must not be deleted"
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+    """A function that runs a program beside the cluster `shop`, and returns all its output."""
+    folder = tmp_path_factory.mktemp("user")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+
+    def output_of(program: str, *arguments: str) -> str:
+        with (folder / "output").open("w") as output:
+            done = subprocess.run(
+                [sys.executable, "-u", "-c", program, *arguments],
+                cwd=folder,
+                env=inherited | {"DYNAMO_RAY_HOME": str(folder)},
+                stdout=output,
+                stderr=output,
+                timeout=200,
+                check=False,
+            )
+        text = (folder / "output").read_text()
+        assert done.returncode == 0, text
+        return text
+
+    started = output_of(COMMAND, "start", "shop", "--nodes", "1", "--coordinators", "1")
+    yield output_of
+    assert "INFO" not in started + output_of(COMMAND, "stop", "shop", "--yes")
+
+
+DRIVER = """
+import os, pathlib, sys, time
+import pytest, ray, dynamo_ray
+
+options = {"namespace": "mine", "runtime_env": {"env_vars": {"WORD": "of a task"}}}
+dynamo_ray.attach("shop", **options)
+cluster = dynamo_ray.start("shop", exist_ok=True, **options)
+assert ray.get_runtime_context().namespace == "mine"
+with pytest.raises(dynamo_ray.BadRequestError, match="namespace cannot take effect"):
+    dynamo_ray.attach("shop", namespace="other")
+dynamo_ray.attach("shop", namespace="other", ignore_reinit_error=True)
+with pytest.raises(dynamo_ray.ClusterExistsError, match="exist_ok=True"):
+    dynamo_ray.start("shop")
+
+def say(text):
+    print("out", text, flush=True)
+    print("err", text, file=sys.stderr, flush=True)
+
+from dynamo_ray.actors import fleet
+cluster.scale_coordinators(2)  # c2 belongs to this driver's job
+member = fleet.find("shop", "coordinator", "c2")
+ray.get(member.__ray_call__.remote(lambda _: say("of a member")))
+for turn in ("first", "second"):  # by the second, Ray has read the member's log too
+    ray.get(ray.remote(lambda: say(f"{os.environ['WORD']}, {turn}")).remote())
+    while pathlib.Path("output").read_text().count(f"of a task, {turn}") < 2:
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.ray
+def test_driver_has_its_options_and_the_output_of_tasks_but_not_of_members(run: Run) -> None:
+    output = run(DRIVER)
+    assert "err of a task" in output and "of a member" not in output
+
+
+@pytest.mark.ray
+def test_client_that_needs_ray_joins_the_one_that_the_command_launched(run: Run) -> None:
+    program = (
+        "import dynamo_ray\n"
+        "with dynamo_ray.connect('shop', coordination='client', timeout_s=30) as client:\n"
+        "    client.put('a', b'1'); print(client.get('a').value)"
+    )
+    assert run(program).splitlines()[-1] == "b'1'"
+
+
+@pytest.mark.ray
+def test_repr_has_the_current_number_of_nodes(run: Run) -> None:
+    program = "import dynamo_ray; c = dynamo_ray.attach('shop'); print(c); c.add_node(); print(c)"
+    output = run(program)
+    assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
