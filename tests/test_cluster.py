@@ -177,7 +177,7 @@ def test_interrupted_start_is_recorded_while_its_nodes_run(
         running[:] = left
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(ray_selection, "ensure", lambda address: False)
+    monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
     monkeypatch.setattr(fleet, "ray_address", lambda: "127.0.0.1:6379")
     monkeypatch.setattr(fleet, "member_names", lambda name, role: running)
     monkeypatch.setattr(lifecycle, "_machines", lambda host: [])

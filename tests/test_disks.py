@@ -45,10 +45,10 @@ class Hosts:
         for name, fake in fakes.items():
             patch.setattr(placement, name, fake)
         patch.setattr("ray.get", lambda result, timeout: result)
-        patch.setattr(fleet, "attach_ray", lambda _: None)
+        patch.setattr(fleet, "attach_ray", lambda *_: None)
         patch.setattr(fleet, "member_names", lambda *_: [])
         patch.setattr(fleet, "ray_address", lambda: RAY)
-        patch.setattr(ray_selection, "ensure", lambda _: False)
+        patch.setattr(ray_selection, "ensure", lambda *_: False)
         patch.setattr(running, "is_connected", lambda: False)
         patch.setenv("DYNAMO_RAY_HOME", str(root / "home"))
 

@@ -54,6 +54,7 @@ class Actors:
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
     monkeypatch.setattr(fleet, "ray", fake)
+    monkeypatch.setattr(inquiry, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(fleet, "find", fake.find)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
