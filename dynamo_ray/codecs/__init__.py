@@ -4,7 +4,7 @@ Encoding an unsupported value raises WrongTypeError or BadRequestError. Decoding
 WrongTypeError if the input is not bytes, and ValueError if the bytes are invalid.
 
 Decoding with `cloudpickle` executes code from the value, and can raise any error. For safety, a
-codec is therefore never guessed from stored bytes; a program always selects it by name.
+codec is therefore never guessed from stored bytes; a program always selects it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Number
-from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, overload
+from types import UnionType
+from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, get_origin, overload
 
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 
@@ -43,9 +44,7 @@ class Codec(NamedTuple, Generic[T]):
 
 def _bytes_encode(value: Any) -> bytes:
     if not _is_bytes(value):
-        raise WrongTypeError(
-            f"the value must be bytes, not {type(value).__name__}; convert it, or use another codec"
-        )
+        raise WrongTypeError(f"the value must be bytes, not {type(value).__name__}")
     return bytes(value)
 
 
@@ -64,9 +63,7 @@ def _has_buffer(value: Any) -> bool:
 
 def _utf8_encode(value: str) -> bytes:
     if not isinstance(value, str):
-        raise WrongTypeError(
-            f"the value must be a str, not {type(value).__name__}; convert it, or use another codec"
-        )
+        raise WrongTypeError(f"the value must be a str, not {type(value).__name__}")
     return value.encode()
 
 
@@ -118,6 +115,18 @@ def _arrow_decode(data: bytes) -> Any:
     return pa.ipc.open_stream(data).read_all()
 
 
+def _objects_encode(value: Any) -> bytes:
+    from dynamo_ray.codecs import objects
+
+    return objects.encode(value)
+
+
+def _objects_decode(data: bytes) -> Any:
+    from dynamo_ray.codecs import objects
+
+    return objects.decode(data)
+
+
 def _cloudpickle_encode(value: Any) -> bytes:
     import cloudpickle
 
@@ -152,16 +161,22 @@ class _Encoder:
         try:
             data = self.encode(value)
         except DynamoError as error:
-            raise type(error)(f'codec("{self.name}"): {error}') from None
+            raise type(error)(self._refusal(error)) from None
         except (TypeError, AttributeError) as error:
-            raise WrongTypeError(f'codec("{self.name}"): {error}') from error
+            raise WrongTypeError(self._refusal(error)) from error
         except (ValueError, OverflowError, RecursionError) as error:
-            raise BadRequestError(f'codec("{self.name}"): {error}') from error
+            raise BadRequestError(self._refusal(error)) from error
         if type(data) is not bytes and not _is_bytes(data):
             raise WrongTypeError(
                 f'codec("{self.name}"): encode() must return bytes, not {type(data).__name__}'
             )
         return bytes(data)
+
+    def _refusal(self, error: Exception) -> str:
+        message = f'codec("{self.name}"): {error}'
+        if self.name in ("bytes", "utf8", "json", "msgpack", "arrow"):
+            return f'{message}; the codec "objects" or a dataclass as the codec stores more types'
+        return message
 
 
 # Exceptions other than ValueError that decoders raise for invalid bytes.
@@ -191,8 +206,10 @@ class _Decoder:
     def _decode(self, data: Any) -> Any:
         try:
             return self.decode(data)
-        except _DECODE_ERRORS as error:
-            if self.decode is _cloudpickle_decode:
+        except (ValueError, *_DECODE_ERRORS) as error:
+            # Programs catch the libraries' own classes, such as JSONDecodeError.
+            is_library = self.name in ("utf8", "json", "msgpack", "arrow")
+            if self.decode is _cloudpickle_decode or (is_library and isinstance(error, ValueError)):
                 raise
             raise ValueError(f'codec("{self.name}"): {error}') from error
 
@@ -201,9 +218,11 @@ def _checked(name: str, encode: Callable[[Any], bytes], decode: Callable[[Any], 
     return Codec(name, _Encoder(name, encode), _Decoder(name, decode))
 
 
+_TYPE_ALIASES = ("NewType", "TypeAliasType")
 _CODECS = {
     codec.name: codec
     for codec in (
+        _checked("objects", _objects_encode, _objects_decode),
         _checked("bytes", _bytes_encode, bytes),
         _checked("utf8", _utf8_encode, bytes.decode),
         _checked("json", _json_encode, json.loads),
@@ -220,6 +239,8 @@ def codec(name: str) -> Codec[Any]: ...
 def codec(name: type[T]) -> Codec[T]: ...
 @overload
 def codec(name: CodecLike[T]) -> Codec[T]: ...
+@overload
+def codec(name: UnionType) -> Codec[Any]: ...
 def codec(name: Any) -> Codec[Any]:
     """Return the codec for a name, a type, or an object that has `encode` and `decode`.
 
@@ -230,6 +251,16 @@ def codec(name: Any) -> Codec[Any]:
         return _CODECS[name]
     if name is str or name is bytes:
         return _CODECS["utf8" if name is str else "bytes"]
+    if name is int or name is float:
+        from dynamo_ray.codecs.numbers import NumberCodec
+
+        number = NumberCodec(name)
+        return _checked(name.__name__, number.encode, number.decode)
+    if isinstance(name, type) or get_origin(name) or type(name).__name__ in _TYPE_ALIASES:
+        from dynamo_ray.codecs.typed import for_type
+
+        typed = for_type(name)
+        return _checked(typed.name, typed.encode, typed.decode)
     if isinstance(name, Codec) and isinstance(name.encode, _Encoder):
         return name
     if callable(getattr(name, "encode", None)) and callable(getattr(name, "decode", None)):

@@ -1,0 +1,178 @@
+"""Converters, which check values against a type and translate them to and from stored values.
+
+Converters are picklable. They travel with a client, because a Ray worker cannot resolve the
+annotations of a class that was defined in the driver's script.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from dynamo_ray.codecs import arrays
+
+
+class MismatchError(ValueError):
+    """A part of a value does not fit its type. `path` leads from the whole value to that part."""
+
+    path = ""
+
+    def __str__(self) -> str:
+        return f"value{self.path} {self.args[0]}"
+
+
+def wrong_type(expected: str, value: Any) -> MismatchError:
+    """Return the error for a value that does not have the expected type."""
+    return MismatchError(f"must be {expected}, not {type(value).__name__}")
+
+
+class Converter:
+    """The base class, and the converter of `Any`, which accepts every value unchanged."""
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        """Return the stored form of `value` if `storing`, else the program's form."""
+        return value
+
+    def convert_part(self, value: Any, storing: bool, step: str, key: Any) -> Any:
+        """Convert a part of a value, and add `step.format(key)` to the path of an error."""
+        try:
+            return self.convert(value, storing)
+        except MismatchError as error:
+            error.path = step.format(key) + error.path
+            raise
+
+
+@dataclass
+class Leaf(Converter):
+    """A type that the objects format stores as it is."""
+
+    kind: type
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if type(value) is self.kind or (self.kind is float and type(value) is int):
+            return value
+        if arrays.is_numpy(type(value)):
+            if arrays.is_numpy(self.kind) and isinstance(value, self.kind):
+                return value
+            if not value.shape and value.dtype.kind in "biufU" and value.dtype.char != "g":
+                return self.convert(value.item(), storing)
+        raise wrong_type(self.kind.__name__, value)
+
+
+@dataclass
+class Array(Leaf):
+    """A numpy array whose annotation names a dtype."""
+
+    scalar: type
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if not issubclass(super().convert(value, storing).dtype.type, self.scalar):
+            raise MismatchError(f"must have dtype {self.scalar.__name__}, not {value.dtype}")
+        return value
+
+
+@dataclass
+class Choice(Converter):
+    """A Literal."""
+
+    choices: tuple[Any, ...]
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        for choice in self.choices:
+            stored = choice.value if isinstance(choice, Enum) else choice
+            given, result = (choice, stored) if storing else (stored, choice)
+            if type(value) is type(given) and value == given:
+                return result
+        raise MismatchError(f"must be {' or '.join(map(repr, self.choices))}")
+
+
+@dataclass
+class EnumMember(Converter):
+    """An enum, stored as the member's value. Some pydantic models hold that value themselves."""
+
+    kind: type[Enum]
+    accepts_values: bool
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if storing and type(value) is not self.kind and not self.accepts_values:
+            raise wrong_type(self.kind.__name__, value)
+        member = construct(self.kind, value)
+        return member.value if storing else member
+
+
+@dataclass
+class Collection(Converter):
+    """A list, set or tuple of any length."""
+
+    kinds: tuple[type, ...]
+    item: Converter
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if type(value) not in self.kinds:
+            raise wrong_type(self.kinds[0].__name__, value)
+        if type(self.item) is Leaf and {self.item.kind}.issuperset(map(type, value)):
+            return value
+        convert = self.item.convert_part
+        return type(value)([convert(one, storing, "[{}]", n) for n, one in enumerate(value)])
+
+
+@dataclass
+class FixedTuple(Converter):
+    """A tuple with one type for each position."""
+
+    items: list[Converter]
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if type(value) is not tuple or len(value) != len(self.items):
+            raise MismatchError(f"must be a tuple of {len(self.items)} items")
+        return tuple(
+            item.convert_part(value[n], storing, "[{}]", n) for n, item in enumerate(self.items)
+        )
+
+
+@dataclass
+class Dictionary(Converter):
+    """A dict with one type for its keys and one for its values."""
+
+    key: Converter
+    item: Converter
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if type(value) is not dict:
+            raise wrong_type("dict", value)
+        key, item = self.key.convert_part, self.item.convert_part
+        return {
+            key(name, storing, "'s key {!r:.60}", name): item(one, storing, "[{!r:.60}]", name)
+            for name, one in value.items()
+        }
+
+
+@dataclass
+class OneOf(Converter):
+    """A union. The first member that accepts a value converts it."""
+
+    members: list[Converter]
+    is_optional: bool
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if value is None and self.is_optional:
+            return None
+        errors = []
+        for member in self.members:
+            try:
+                return member.convert(value, storing)
+            except MismatchError as error:
+                if len(self.members) == 1:
+                    raise
+                errors.append(f"{error!s:.200}")
+        raise MismatchError(f"fits no type of its union ({'; '.join(errors)})")
+
+
+def construct(make: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Call a constructor or validator of the program, and report its refusal as a mismatch."""
+    try:
+        return make(*args, **options)
+    except (ValueError, TypeError, AssertionError, AttributeError, LookupError) as error:
+        raise MismatchError(f"is invalid: {error}") from error

@@ -1,0 +1,235 @@
+"""The format of the objects codec, which docs/codecs.md specifies.
+
+A value is a header, a msgpack document, and the buffers of its arrays and tables. The buffers are
+outside the document so that they are copied only once.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from collections.abc import Callable
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, IntEnum
+from typing import Any
+from uuid import UUID
+
+import msgpack
+
+from dynamo_ray.codecs import arrays, tables, times
+from dynamo_ray.errors import BadRequestError, WrongTypeError
+
+# No UTF-8, JSON, msgpack, pickle or Arrow stream starts with 0xC1.
+MAGIC = b"\xc1OBJ"
+VERSION = 1
+MAX_DEPTH = 100
+PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+_HEADER = struct.Struct("<4sBI")
+
+
+class Tag(IntEnum):
+    """The msgpack extension codes of the types that msgpack lacks. The numbers are stored."""
+
+    TUPLE = 1
+    SET = 2
+    FROZENSET = 3
+    BIG_INT = 4
+    COMPLEX = 5
+    BYTEARRAY = 6
+    DECIMAL = 7
+    UUID = 8
+    DATE = 9
+    TIME = 10
+    DATETIME = 11
+    TIMEDELTA = 12
+    SCALAR = 13
+    ARRAY = 14
+    TABLE = 15
+
+
+_EXTENSIONS = {tag: msgpack.ExtType(tag.value, b"") for tag in Tag}
+_COLLECTIONS = {Tag.TUPLE: tuple, Tag.SET: set, Tag.FROZENSET: frozenset}
+_FIELDS: dict[type, tuple[Tag, Callable[[Any], list[Any]]]] = {
+    complex: (Tag.COMPLEX, lambda value: [value.real, value.imag]),
+    bytearray: (Tag.BYTEARRAY, lambda value: [value]),
+    Decimal: (Tag.DECIMAL, lambda value: [str(value)]),
+    UUID: (Tag.UUID, lambda value: [value.bytes]),
+    date: (Tag.DATE, lambda value: [value.isoformat()]),
+    time: (Tag.TIME, times.to_fields),
+    datetime: (Tag.DATETIME, times.to_fields),
+    timedelta: (Tag.TIMEDELTA, lambda value: [value.days, value.seconds, value.microseconds]),
+}
+
+
+def encode(value: Any) -> bytes:
+    """Return the bytes of `value`. Raises BadRequestError if it would not round-trip."""
+    buffers: list[memoryview] = []
+    document = _pack(_to_document(value, buffers, 0))
+    return b"".join([_HEADER.pack(MAGIC, VERSION, len(document)), document, *buffers])
+
+
+def is_leaf_type(kind: type) -> bool:
+    """Return whether the format supports `kind`, and `kind` is not a Python container."""
+    return kind in PLAIN or kind in _FIELDS or arrays.is_numpy(kind) or tables.is_table(kind)
+
+
+def _pack(document: Any) -> bytes:
+    return bytes(msgpack.packb(document, default=_big_int, buf_size=1024))
+
+
+def _big_int(value: int) -> list[Any]:
+    return [_EXTENSIONS[Tag.BIG_INT], value.to_bytes(value.bit_length() // 8 + 1, signed=True)]
+
+
+def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
+    # Types are compared exactly, because a subclass would come back as its base class.
+    kind = type(value)
+    if kind in PLAIN:
+        return value
+    if depth >= MAX_DEPTH:
+        raise BadRequestError(
+            f"the value contains itself or has more than {MAX_DEPTH} levels; flatten it"
+        )
+    if kind is dict:
+        keys = _to_documents(value, buffers, depth)
+        return dict(zip(keys, _to_documents(value.values(), buffers, depth), strict=True))
+    if kind is list:
+        return _to_documents(value, buffers, depth)
+    if kind is tuple:
+        tag, fields = Tag.TUPLE, _to_documents(value, buffers, depth)
+    elif kind is set or kind is frozenset:
+        # Sorting gives a set the same bytes in every process.
+        tag = Tag.SET if kind is set else Tag.FROZENSET
+        fields = sorted(_to_documents(value, buffers, depth), key=_pack)
+    elif kind in _FIELDS:
+        tag, to_fields = _FIELDS[kind]
+        fields = to_fields(value)
+    elif arrays.is_numpy(kind) and kind is sys.modules["numpy"].ndarray:
+        buffers.append(arrays.to_buffer(value))
+        tag, fields = Tag.ARRAY, [value.dtype.str, value.shape, len(buffers[-1])]
+    elif arrays.is_numpy(kind):
+        tag, fields = Tag.SCALAR, arrays.scalar_to_fields(value)
+    elif tables.is_table(kind):
+        buffers.append(tables.to_buffer(value))
+        tag, fields = Tag.TABLE, [len(buffers[-1])]
+    else:
+        raise WrongTypeError(f"cannot store a value of type {kind.__name__}; {_advice(kind)}")
+    return _Tagged((_EXTENSIONS[tag], *fields))
+
+
+class _Tagged(tuple[Any, ...]):
+    """A tag and its fields. Compared by identity, so that two keys of a dict never merge."""
+
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
+def _to_documents(values: Any, buffers: list[memoryview], depth: int) -> Any:
+    if PLAIN.issuperset(map(type, values)):
+        return values
+    return [_to_document(one, buffers, depth + 1) for one in values]
+
+
+def _advice(kind: type) -> str:
+    is_record = is_dataclass(kind) or hasattr(kind, "model_fields") or hasattr(kind, "_fields")
+    if is_record or issubclass(kind, Enum):
+        return f"use a type as the codec, such as codec={kind.__name__} or list[{kind.__name__}]"
+    if kind.__name__ in ("DataFrame", "RecordBatch"):
+        return "convert it with pyarrow.table()"
+    if kind.__name__ == "MaskedArray":
+        return "store its data and its mask as two arrays"
+    if hasattr(kind, "to_numpy"):
+        return "convert it with .to_numpy()"
+    if hasattr(kind, "__array__"):
+        return "convert it with numpy.asarray()"
+    for base in kind.__mro__:
+        if base in (dict, list, tuple, set, frozenset) or is_leaf_type(base):
+            return f"convert it to a plain {base.__name__}"
+    return 'convert it, or use the codec "cloudpickle" if you trust every writer'
+
+
+def decode(data: bytes) -> Any:
+    """Return the value in `data`. Raises ValueError if it has another format or is damaged."""
+    if data.startswith((b"{", b"[")):
+        raise ValueError(
+            'the value has another format, probably JSON; read it with codec="json", or write it'
+            " with this codec"
+        )
+    if len(data) < _HEADER.size or not data.startswith(MAGIC):
+        raise ValueError("the value has another format; read it with the codec that wrote it")
+    _, version, size = _HEADER.unpack_from(data)
+    if version != VERSION:
+        raise ValueError(f"the value has format version {version}; upgrade dynamo_ray to read it")
+    body = memoryview(data)[_HEADER.size :]
+    try:
+        return _Reader(body).read(size)
+    except (msgpack.UnpackException, ArithmeticError, TypeError, struct.error) as error:
+        raise ValueError(f"the value is damaged ({type(error).__name__})") from error
+
+
+class _Reader:
+    """Decodes the document and the buffers of one value."""
+
+    def __init__(self, body: memoryview) -> None:
+        self._rest = body
+        self._unused_tags = 0
+
+    def read(self, size: int) -> Any:
+        document = self._take(size)
+        # msgpack allocates a list before it reads the items, so first check that they all exist.
+        unpacker = msgpack.Unpacker(max_buffer_size=size + 1)
+        unpacker.feed(document)
+        unpacker.skip()
+        value = msgpack.unpackb(
+            document, strict_map_key=False, max_ext_len=0, ext_hook=self._tag, list_hook=self._list
+        )
+        if self._rest or self._unused_tags:
+            raise ValueError("the value is damaged (unused bytes)")
+        return value
+
+    def _take(self, size: int) -> memoryview:
+        if not 0 <= size <= len(self._rest):
+            raise ValueError("the value is damaged (too short)")
+        taken, self._rest = self._rest[:size], self._rest[size:]
+        return taken
+
+    def _tag(self, code: int, _: bytes) -> Tag:
+        if code not in _EXTENSIONS:
+            raise ValueError(f"the value has the unknown tag {code}; upgrade dynamo_ray to read it")
+        self._unused_tags += 1
+        return Tag(code)
+
+    def _list(self, items: list[Any]) -> Any:
+        if not items or type(items[0]) is not Tag:
+            return items
+        self._unused_tags -= 1
+        if items[0] in _COLLECTIONS:
+            return _COLLECTIONS[items[0]](items[1:])
+        match items:
+            case [Tag.ARRAY, str(dtype), list(shape), int(size)]:
+                return arrays.from_buffer(dtype, shape, self._take(size))
+            case [Tag.SCALAR, str(dtype), bytes(data)]:
+                return arrays.scalar_from_fields(dtype, data)
+            case [Tag.TABLE, int(size)]:
+                return tables.from_buffer(self._take(size))
+            case [Tag.DATETIME, str(text), int(fold), zone]:
+                return datetime.fromisoformat(text).replace(fold=fold, tzinfo=times.to_zone(zone))
+            case [Tag.TIME, str(text), int(fold), zone]:
+                return time.fromisoformat(text).replace(fold=fold, tzinfo=times.to_zone(zone))
+            case [Tag.DATE, str(text)]:
+                return date.fromisoformat(text)
+            case [Tag.TIMEDELTA, int(days), int(seconds), int(microseconds)]:
+                return timedelta(days, seconds, microseconds)
+            case [Tag.UUID, bytes(data)]:
+                return UUID(bytes=data)
+            case [Tag.DECIMAL, str(text)]:
+                return Decimal(text)
+            case [Tag.BIG_INT, bytes(data)]:
+                return int.from_bytes(data, signed=True)
+            case [Tag.COMPLEX, float(real), float(imaginary)]:
+                return complex(real, imaginary)
+            case [Tag.BYTEARRAY, bytes(data)]:
+                return bytearray(data)
+        raise ValueError(f"the value is damaged (invalid {items[0].name})")

@@ -1,0 +1,117 @@
+"""Converters of types with named fields, which are all stored as dicts.
+
+A stored field that the type lacks is kept or refused. If it were dropped, an old program that
+updates a value would erase what a newer program wrote.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from dynamo_ray.codecs import objects
+from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wrong_type
+
+EXTRA_FIELDS = "extra_fields"
+_UNKNOWN = Converter()
+
+
+class Record(Converter):
+    """A TypedDict, and the base class of the other records."""
+
+    def __init__(self) -> None:
+        # Filled in later, because a field can refer to its own record.
+        self.fields: dict[str, Converter] = {}
+        self.required: set[str] = set()
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        if type(value) is not dict:
+            raise wrong_type("dict", value)
+        if missing := self.required - value.keys():
+            raise MismatchError(f"lacks the field {min(missing)!r}; set it, or make it optional")
+        return {
+            name: self.fields.get(name, _UNKNOWN).convert_part(one, storing, ".{}", name)
+            for name, one in value.items()
+        }
+
+
+class Instance(Record):
+    """A record that is an instance of its own class."""
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__()
+        self.kind = kind
+
+    def _store(self, value: Any, extra: dict[str, Any]) -> Any:
+        # A subclass would lose its class and its own fields.
+        if type(value) is not self.kind:
+            raise wrong_type(self.kind.__name__, value)
+        if twice := self.fields.keys() & extra:
+            raise MismatchError(f"has {min(twice)!r} also as an extra field; remove it there")
+        return super().convert({name: getattr(value, name) for name in self.fields} | extra, True)
+
+    def _unknown_field(self, name: Any, remedy: str) -> MismatchError:
+        return MismatchError(
+            f"has the field {name!r:.60}, which {self.kind.__name__} lacks and a write would erase;"
+            f" add that field, or {remedy}"
+        )
+
+
+class Dataclass(Instance):
+    """A dataclass or a NamedTuple. `parameters` are those of its constructor."""
+
+    def __init__(self, kind: Any, parameters: set[str]) -> None:
+        super().__init__(kind)
+        self.parameters = parameters
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        keeps_extra = EXTRA_FIELDS in self.parameters and EXTRA_FIELDS not in self.fields
+        if storing:
+            return self._store(value, getattr(value, EXTRA_FIELDS, {}) if keeps_extra else {})
+        fields = super().convert(value, False)
+        extra = {name: fields.pop(name) for name in value if name not in self.fields}
+        if keeps_extra:
+            fields[EXTRA_FIELDS] = extra
+        elif extra:
+            raise self._unknown_field(next(iter(extra)), f"`{EXTRA_FIELDS}: dict[str, Any]`")
+        made = construct(self.kind, **{k: v for k, v in fields.items() if k in self.parameters})
+        if not isinstance(made, tuple):
+            # The stored fields have been through __post_init__ already.
+            for name, one in fields.items():
+                object.__setattr__(made, name, one)
+        return made
+
+
+class Model(Instance):
+    """A pydantic model, stored by field name. Its aliases and serializers are not used."""
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        is_root = self.kind.__pydantic_root_model__
+        if storing:
+            stored = self._store(value, getattr(value, "model_extra", None) or {})
+            return stored["root"] if is_root else stored
+        if is_root:
+            return construct(self.kind, self.fields["root"].convert(value, False))
+        fields = super().convert(value, False)
+        if self.kind.model_config.get("extra") is None:
+            for name in fields:
+                if name not in self.fields:
+                    raise self._unknown_field(name, 'extra="allow" to its model_config')
+        return construct(self.kind.model_validate, fields, by_name=True, by_alias=False)
+
+
+@dataclass
+class PydanticField(Converter):
+    """A type in a model that only pydantic knows, such as a URL, stored in its JSON form."""
+
+    adapter: Any
+
+    def convert(self, value: Any, storing: bool) -> Any:
+        valid = construct(self.adapter.validate_python, value)
+        if not storing:
+            return valid
+        with suppress(TypeError):
+            objects.encode(value)
+            return value
+        return construct(self.adapter.dump_python, valid, mode="json")

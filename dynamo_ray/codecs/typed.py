@@ -1,0 +1,270 @@
+"""Codecs by type: builds the converter for a type from its annotations."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+import sys
+import typing
+from collections import abc
+from enum import Enum
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import Any, get_args, get_origin
+
+from dynamo_ray.codecs import arrays, converters, objects, records
+from dynamo_ray.codecs.converters import Converter, MismatchError
+from dynamo_ray.errors import BadRequestError, WrongTypeError
+
+_COLLECTIONS: dict[Any, tuple[type, ...]] = {
+    **{kind: (kind,) for kind in (list, tuple, set, frozenset)},
+    abc.Sequence: (list, tuple),
+    abc.MutableSequence: (list,),
+    abc.Set: (set, frozenset),
+}
+# Compared by name, because typing_extensions has its own objects for some of them.
+_QUALIFIERS = {"Annotated", "Final", "Required", "NotRequired", "ReadOnly"}
+
+
+@dataclasses.dataclass(frozen=True)
+class TypedCodec:
+    """Encodes the values of one type in the objects format.
+
+    `reads_back` says that a union or a validator could change or refuse a value on the way back,
+    so that `encode` must try it.
+    """
+
+    name: str
+    converter: Converter
+    reads_back: bool
+
+    def encode(self, value: Any) -> bytes:
+        try:
+            data = objects.encode(self.converter.convert(value, True))
+            if self.reads_back:
+                _check_same(value, self.decode(data), "value")
+        except MismatchError as error:
+            raise WrongTypeError(str(error)) from error
+        return data
+
+    def decode(self, data: bytes) -> Any:
+        return self.converter.convert(objects.decode(data), False)
+
+
+def for_type(kind: Any) -> TypedCodec:
+    """Return the codec of a type. Raises BadRequestError if the type is not supported."""
+    try:
+        hash(kind)
+    except TypeError:
+        return _for_type.__wrapped__(kind, _name(kind))
+    return _for_type(kind, _name(kind))
+
+
+@lru_cache(256)
+def _for_type(kind: Any, name: str) -> TypedCodec:
+    builder = _Builder()
+    try:
+        converter = builder.build(kind, _Scope(name, {}))
+    except NameError as error:
+        raise BadRequestError(
+            f"cannot resolve the annotations of {name} ({error}); define or import their types at"
+            " the top level of the module, or create the client there and pass it to the task"
+        ) from error
+    except RecursionError:
+        raise BadRequestError(f"{name} has a recursive type alias; use Any in its place") from None
+    return TypedCodec(name, converter, builder.reads_back)
+
+
+def _name(kind: Any) -> str:
+    return kind.__name__ if isinstance(kind, type) else re.sub(r"[\w<>]+\.(?!\.)", "", repr(kind))
+
+
+def _is_model(kind: type) -> bool:
+    return issubclass(kind, getattr(sys.modules.get("pydantic"), "BaseModel", ()))
+
+
+class _Scope(typing.NamedTuple):
+    """The place of an annotation: its field, the type variables, and the model that has it."""
+
+    field: str
+    variables: dict[Any, Any]
+    model: Any = None
+
+
+class _Builder:
+    """Builds the converters of one type and of all types in it."""
+
+    def __init__(self) -> None:
+        self.reads_back = False
+        self._records: dict[Any, Converter] = {}
+
+    def build(self, hint: Any, scope: _Scope) -> Converter:
+        hint = NoneType if hint is None else hint
+        kind, args = get_origin(hint) or hint, get_args(hint)
+        if kind is Any or kind is object:
+            return Converter()
+        if isinstance(kind, typing.TypeVar):
+            return self.build(scope.variables.get(kind, Any), scope._replace(variables={}))
+        if isinstance(kind, typing.NewType):
+            return self.build(kind.__supertype__, scope)
+        if type(kind).__name__ == "TypeAliasType":
+            return self.build(kind.__value__[args] if args else kind.__value__, scope)
+        if args and getattr(kind, "__name__", None) in _QUALIFIERS:
+            return self.build(args[0], scope)
+        if kind is typing.Literal:
+            return converters.Choice(args)
+        if kind is typing.Union or kind is UnionType:
+            members = [self.build(arg, scope) for arg in args if arg is not NoneType]
+            self.reads_back |= len(members) > 1 or isinstance(members[0], converters.EnumMember)
+            return converters.OneOf(members, NoneType in args)
+        if isinstance(kind, type) and (built := self._class(kind, args, scope)):
+            return built
+        if scope.model:
+            from pydantic import TypeAdapter
+
+            adapter = TypeAdapter(hint, config={"arbitrary_types_allowed": True})
+            return records.PydanticField(adapter)
+        place = "" if scope.field == _name(hint) else f" in {scope.field}"
+        raise BadRequestError(
+            f"a codec cannot store the type {_name(hint)}{place}; use a dataclass, a TypedDict, a"
+            ' pydantic model or a type of "objects", or pass an object with encode() and decode()'
+        )
+
+    def _class(self, kind: Any, args: tuple[Any, ...], scope: _Scope) -> Converter | None:
+        if kind is tuple and args and args[-1] is not ...:
+            return converters.FixedTuple([self.build(arg, scope) for arg in args])
+        if kind in _COLLECTIONS:
+            build = self._hashable if issubclass(kind, abc.Set) else self.build
+            return converters.Collection(_COLLECTIONS[kind], build(args[0] if args else Any, scope))
+        if kind in (dict, abc.Mapping, abc.MutableMapping):
+            key, item = args or (Any, Any)
+            return converters.Dictionary(self._hashable(key, scope), self.build(item, scope))
+        if issubclass(kind, Enum):
+            by_value = scope.model and scope.model.model_config.get("use_enum_values")
+            return converters.EnumMember(kind, bool(by_value))
+        if objects.is_leaf_type(kind):
+            for scalar in get_args(args[-1]) if args else ():
+                if isinstance(scalar, type) and arrays.is_numpy(scalar):
+                    return converters.Array(kind, scalar)
+            return converters.Leaf(kind)
+        args = tuple(scope.variables.get(arg, arg) for arg in args)
+        return self._records.get((kind, args)) or self._record(kind, args)
+
+    def _hashable(self, hint: Any, scope: _Scope) -> Converter:
+        built = self.build(hint, scope)
+        if isinstance(built, records.Record):
+            raise BadRequestError(
+                f"{_name(hint)} is stored as a dict, so it cannot be a set item or a key in"
+                f" {scope.field}; use a list"
+            )
+        return built
+
+    def _record(self, kind: Any, args: tuple[Any, ...]) -> Converter | None:
+        record: records.Record
+        if _is_model(kind):
+            record, hints = _model(kind)
+        elif hasattr(kind, "__required_keys__"):
+            record, hints = _typed_dict(kind)
+        elif dataclasses.is_dataclass(kind) or hasattr(kind, "_field_defaults"):
+            record, hints = _dataclass(kind)
+        else:
+            return None
+        self._records[kind, args] = record
+        self.reads_back |= hasattr(kind, "__post_init__") or hasattr(kind, "__pydantic_validator__")
+        variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
+        model = kind if isinstance(record, records.Model) else None
+        for name, hint in hints.items():
+            scope = _Scope(f"{_name(kind)}.{name}", variables, model)
+            record.fields[name] = self.build(hint, scope)
+        return record
+
+
+def _hints(kind: Any) -> dict[str, Any]:
+    try:
+        return typing.get_type_hints(kind, include_extras=True)
+    except NameError:  # a local class can refer to itself
+        return typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
+
+
+def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
+    validate = getattr(kind, "model_validate", None)
+    if validate is None or "by_name" not in inspect.signature(validate).parameters:
+        raise BadRequestError("a model as a codec needs pydantic 2.11 or later; upgrade pydantic")
+    kind.model_rebuild()
+    return records.Model(kind), {name: one.annotation for name, one in kind.model_fields.items()}
+
+
+def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
+    record, hints = records.Record(), _hints(kind)
+    record.required = set(kind.__required_keys__)
+    # __required_keys__ overlooks the qualifiers in annotations that are strings.
+    for name, hint in hints.items():
+        while (qualifier := getattr(get_origin(hint), "__name__", None)) in _QUALIFIERS:
+            if qualifier == "Required":
+                record.required.add(name)
+            elif qualifier == "NotRequired":
+                record.required.discard(name)
+            hint = get_args(hint)[0]
+    return record, hints
+
+
+def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
+    names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
+    parameters, hints = inspect.signature(kind).parameters, _hints(kind)
+    hints = {name: hints.get(name, Any) for name in names}
+    required = {name for name, one in parameters.items() if one.default is one.empty}
+    if unstored := required - hints.keys():
+        raise BadRequestError(
+            f"the constructor of {_name(kind)} needs {min(unstored)!r}, which is not a field;"
+            " make it a field, or give it a default"
+        )
+    record = records.Dataclass(kind, parameters.keys() & hints.keys())
+    extra = hints.get(records.EXTRA_FIELDS)
+    if records.EXTRA_FIELDS in parameters and (get_origin(extra) or extra) is dict:
+        del hints[records.EXTRA_FIELDS]
+    record.required = required & hints.keys()
+    return record, hints
+
+
+def _parts(value: Any) -> dict[Any, Any] | None:
+    """Return the items or fields of a container, or None for any other value."""
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if _is_model(type(value)):
+        fields = {name: getattr(value, name) for name in type(value).model_fields}
+        return fields | (value.model_extra or {})
+    return value if isinstance(value, dict) else None
+
+
+def _check_same(value: Any, back: Any, path: str) -> None:
+    """Raise BadRequestError unless `back` equals `value`, also in its arrays and NaNs."""
+    if type(value) is list and objects.PLAIN.issuperset(map(type, value)):
+        if type(back) is list and value == back:
+            return
+    parts, parts_back = _parts(value), _parts(back)
+    if parts is None or parts_back is None:
+        if _is_same_leaf(value, back):
+            return
+    elif type(value) is type(back) and parts.keys() == parts_back.keys():
+        for key, part in parts.items():
+            _check_same(part, parts_back[key], f"{path}[{key!r:.60}]")
+        return
+    if type(value) is not type(back):
+        raise BadRequestError(
+            f"{path} would be read back as {type(back).__name__}, not {type(value).__name__};"
+            " convert it, or give each class of a union a Literal field that identifies it"
+        )
+    raise BadRequestError(
+        f"{path} would be read back changed; use a plain type, and validators that leave a valid"
+        " value as it is"
+    )
+
+
+def _is_same_leaf(value: Any, back: Any) -> bool:
+    kind = type(value)
+    if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
+        return objects.encode(value) == objects.encode(back)
+    return bool(value == back or (value != value and back != back))
