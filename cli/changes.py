@@ -84,11 +84,14 @@ def drain(
 
     cluster = attached(target)
     plan = asyncio.run(preview_plan(target, weight_planner(node, weight), force))
-    if not confirmed(change, f"give node {node} of cluster {cluster.name} the weight {weight:g}"):
+    which = f"node {node} of cluster {cluster.name}"
+    if not confirmed(change, f"give {which} the weight {weight:g}" if weight else f"drain {which}"):
         return
     with _progress_bar(WAIT_ADVICE) as moved:
         cluster.drain_node(node, weight=weight, force=force, timeout_s=wait, moved=moved)
-    message = f"{node} has the share that its weight, {weight:g}, gives it"
+    message = f"{node} is drained; `dynamo-ray node drain {node} --weight 1` gives it data again"
+    if weight:
+        message = f"{node} has the weight {weight:g}, and holds its share of the data"
     _report(as_json, "node_drain", cluster, node, plan, message)
 
 

@@ -181,7 +181,7 @@ def _show(measures: Measurements) -> None:
     rows = [
         ("objects", f"{found.objects:,}"),
         ("bytes", render.size(found.bytes)),
-        ("refused", f"{found.refused:,}  (not read, or over the limits)"),
+        ("files skipped", f"{found.refused:,}  (never sent to the cluster)"),
         ("failed requests", f"{found.failed_requests:,} of {found.requests:,}"),
         ("lost writes", f"{found.lost:,}"),
         (

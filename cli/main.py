@@ -10,6 +10,8 @@ from .interrupts import silent_interrupt
 
 with silent_interrupt():
     from collections.abc import Sequence
+    from contextlib import suppress
+    from itertools import takewhile
     from typing import Any, NoReturn
 
     import typer
@@ -32,6 +34,7 @@ with silent_interrupt():
         nodes,
         prefixes,
         redis_port,
+        render,
         rings,
         simulate,
         staleness,
@@ -40,7 +43,7 @@ with silent_interrupt():
         ui,
         upgrade,
     )
-    from .exits import Exit, exit_status_of
+    from .exits import Exit, ExitStatus, exit_status_of
     from .help import (
         BACKUPS,
         CLUSTERS,
@@ -147,6 +150,7 @@ def _show_version() -> None:
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         args = list(sys.argv[1:] if arguments is None else arguments)
+        render.owes_json = "--json" in takewhile(lambda word: word != "--", args)
         _prepare_streams()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
@@ -156,7 +160,9 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         _application()(args, prog_name="dynamo-ray")
     except SystemExit as stop:
         if stop.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
-            log("interrupted")
+            _report_error(KeyboardInterrupt())
+        elif usage_error := getattr(stop.__context__, "format_message", None):  # Typer showed it
+            _show_as_json(ExitStatus(Exit.USAGE, usage_error()))
         _exit(stop.code)
     except BaseException as error:
         _exit(_report_error(error))
@@ -188,14 +194,21 @@ def _report_error(error: BaseException) -> int:
 
         traceback.print_exception(error)
     if ending is None:
-        log(
-            f"error: {type(error).__name__}: {error} (a bug in dynamo-ray; "
-            f"{TRACEBACK_VARIABLE}=1 shows the traceback)"
-        )
-        return Exit.FAILED
+        bug = f"a bug in dynamo-ray; {TRACEBACK_VARIABLE}=1 shows the traceback"
+        ending = ExitStatus(Exit.FAILED, f"{type(error).__name__}: {error} ({bug})")
     if ending.sentence:
         log(f"error: {ending.sentence}" if ending.code != Exit.INTERRUPTED else ending.sentence)
+    _show_as_json(ending)
     return ending.code
+
+
+def _show_as_json(ending: ExitStatus) -> None:
+    # After a result, a second JSON document would break the program that parses the output.
+    if render.owes_json:
+        code, message = ending
+        fields = {"error": code.name.lower(), "exit_code": int(code), "message": message}
+        with suppress(OSError):  # the error may be that stdout cannot be written
+            render.show_json({"schema": "dynamo_ray.error/1", **fields}, pretty=False)
 
 
 def _exit(code: Any) -> NoReturn:

@@ -16,6 +16,7 @@ from typing import Annotated, Any, get_type_hints
 
 import typer
 
+from .completion import completer_for
 from .help import Command, Group
 from .interrupts import silent_interrupt
 
@@ -258,8 +259,16 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
         result = function(**kwargs)
         return _run_coroutine(result) if inspect.iscoroutine(result) else result
 
+    for parameter in parameters:
+        _add_completion(parameter)
     _set_signature(call, parameters)
     return call
+
+
+def _add_completion(parameter: inspect.Parameter) -> None:
+    for info in (parameter.default, *getattr(parameter.annotation, "__metadata__", ())):
+        if getattr(info, "metavar", None) and not info.autocompletion:
+            info.autocompletion = completer_for(info.metavar)
 
 
 def _run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:

@@ -25,6 +25,8 @@ WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node
 MIN_ELAPSED_S = 2.0  # shorter tasks finish before the user could read an estimate
 BAR_CELLS, MIN_CELLS = 30, 10
 
+owes_json = False  # whether --json was given, and no JSON has been printed yet
+
 
 def uses_colour(stream: TextIO) -> bool:
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
@@ -91,6 +93,8 @@ def warn(text: str) -> None:
 
 
 def show_json(value: Any, *, pretty: bool = True) -> None:
+    global owes_json
+    owes_json = False
     show(json_text(value, 1 if pretty else None))
 
 

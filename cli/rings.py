@@ -85,7 +85,7 @@ async def plan(
     target: Target,
     add: Nodes | None = option("A node to add; repeatable.", metavar="NAME[:ZONE[:WEIGHT]]"),
     remove: Nodes | None = option(
-        "A node to remove after it has handed over its data; repeatable.", metavar="NAME"
+        "A node to remove after it has handed over its data; repeatable.", metavar="NODE"
     ),
     replace: Nodes | None = option(
         "A lost node, and the new one that replaces it; repeatable.", metavar="OLD:NEW"

@@ -168,7 +168,7 @@ def _hints(node: NodeStatus) -> str:
 
 COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
     "NODE": lambda node: node.name,
-    "STATE": lambda node: node.state,
+    "STATE": lambda node: node.label,
     "MACHINE": lambda node: node.machine or "-",
     "ZONE": lambda node: node.zone or "-",
     "KEYS": lambda node: _count(node.live_keys, node.live_keys_estimated),

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.crdt.async_types import AsyncSharedSet
 
 SKIPPED = frozenset({"site-packages", "dist-packages"})
+SKIPS_SHOWN = 5
 KILL_AT = 1 / 3
 BATCH_KEYS, BATCH_BYTES = 64, 512 * 1024
 READ_KEYS = 64
@@ -103,7 +104,7 @@ class DemoScript:
         self._folder, self._narrator = folder, narrator
         self._random = random.Random(seed)
         self._sums: dict[bytes, bytes] = {}
-        self._refused = ""
+        self._skipped: list[Refusal] = []
         self._killed_at = 0.0
         self._cart_key = ""
         self._recovered = asyncio.Event()
@@ -142,12 +143,13 @@ class DemoScript:
         self.measures.load_s = round(time.monotonic() - started, 3)
         self._narrator.log(
             f"loaded {self.measures.objects:,} objects, {render.size(self.measures.bytes)}; "
-            f"{self.measures.refused} refused, {self.measures.failed_requests} requests failed",
+            f"{self.measures.failed_requests} requests failed",
             self.measures.load_s,
         )
-        if self._refused:
-            others = f" and {count - 1} more" if (count := self.measures.refused) > 1 else ""
-            self._narrator.log(f"refused {self._refused}{others}: not read, or over the limits")
+        for one in self._skipped:
+            self._narrator.log(f"skipped the file {one.where}: {one.why}")
+        if more := self.measures.refused - len(self._skipped):
+            self._narrator.log(f"skipped {more:,} more")
         return watcher or await self._kill_one(client)
 
     def _batches(self, source: FolderSource) -> Iterator[dict[bytes, bytes]]:
@@ -155,7 +157,8 @@ class DemoScript:
         for item in source:
             if isinstance(item, Refusal):
                 self.measures.refused += 1
-                self._refused = self._refused or item.where
+                if len(self._skipped) < SKIPS_SHOWN:
+                    self._skipped.append(item)
                 continue
             batch[item.key] = item.value
             if len(batch) >= BATCH_KEYS or sum(map(len, batch.values())) >= BATCH_BYTES:

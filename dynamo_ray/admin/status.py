@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from html import escape
 from typing import Any
 
 from dynamo_ray import runtime
@@ -75,6 +76,17 @@ class NodeStatus:
         """Whether the node serves reads, which it does even if its disk or memory is full."""
         return self.state in ("up", *SHORTAGE_STATES.values())
 
+    @property
+    def label(self) -> str:
+        """The state as tables show it: `draining` or `drained` if the node is up with weight 0."""
+        if self.state != "up" or self.weight:
+            return self.state
+        return "draining" if self.owned else "drained"
+
+    def __repr__(self) -> str:
+        keys = f", {_live_keys(self)} keys" if self.pid else ""
+        return f"NodeStatus({self.name!r}, {self.label}{keys})"
+
 
 @dataclass(frozen=True, slots=True)
 class Status:
@@ -114,6 +126,35 @@ class Status:
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain values, for JSON."""
         return {"schema": "dynamo_ray.status/1", "healthy": self.healthy, **asdict(self)}
+
+    def __repr__(self) -> str:
+        return f"Status({self.name!r}, {self._summary()})"
+
+    def _repr_html_(self) -> str:
+        """Return a table of the members, which notebooks show instead of the repr."""
+        rows = [_html_row("th", "member", "state", "machine", "address", "keys", "bytes", "hints")]
+        for node in self.nodes:
+            counts = _live_keys(node), f"{node.bytes:,}", f"{sum(node.hints.values()):,}"
+            known = counts if node.pid else ("", "", "")
+            rows.append(_html_row("td", node.name, node.label, node.machine, node.address, *known))
+        for one in self.coordinators:
+            place = one.get("machine", ""), one["address"]
+            rows.append(_html_row("td", one["name"], one["state"], *place, "", "", ""))
+        caption = escape(f"{self.name}: {self._summary()}")
+        return f"<table><caption>{caption}</caption>{''.join(rows)}</table>"
+
+    def _summary(self) -> str:
+        up = sum(node.state == "up" for node in self.nodes)
+        health = "healthy" if self.healthy else "degraded"
+        return f"{health}, {up} of {len(self.nodes)} nodes up, N={self.n} R={self.r} W={self.w}"
+
+
+def _live_keys(node: NodeStatus) -> str:
+    return f"{'~' * node.live_keys_estimated}{node.live_keys:,}"
+
+
+def _html_row(tag: str, *cells: str) -> str:
+    return f"<tr>{''.join(f'<{tag}>{escape(cell)}</{tag}>' for cell in cells)}</tr>"
 
 
 async def status(session: Session, credentials: Credentials) -> Status:

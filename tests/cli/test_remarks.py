@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from xml.etree import ElementTree
 
 import pytest
 
@@ -143,3 +144,24 @@ def test_status_shows_the_latest_report_on_following(capsys: pytest.CaptureFixtu
     status._show_status(known, {3: 256})
     text = capsys.readouterr().out
     assert "gone for 300 s" in text and "added n4" in text and "n2 stays" in text
+
+
+def test_status_shows_a_node_without_weight_as_drained(capsys: pytest.CaptureFixture[str]) -> None:
+    nodes = node_with(1, weight=0), node_with(2, weight=0, owned=3), node_with(3)
+    head, _, *rows = shown(capsys, *nodes).splitlines()
+    assert [row.split()[1] for row in rows[:3]] == ["drained", "draining", "up"]
+    assert "HEALTHY" in head and node_with(1, weight=0, state="silent").label == "silent"
+
+
+def test_status_has_a_short_repr_and_a_table_for_notebooks() -> None:
+    nodes = [node_with(1, machine="<m>", hints={"n2": 7}), NodeStatus("n2", "down")]
+    pool = [{"name": "c0", "state": "up", "address": "h:1"}]
+    known = Status("carts", "00", 2, 1, 2, 256, "written", nodes, pool)
+    assert repr(known) == "Status('carts', degraded, 1 of 2 nodes up, N=2 R=1 W=2)"
+    assert repr(nodes) == "[NodeStatus('n1', up, 400,000 keys), NodeStatus('n2', down)]"
+    _, *rows = ElementTree.fromstring(known._repr_html_()).iter("tr")
+    assert [[*row.itertext()] for row in rows] == [
+        ["n1", "up", "<m>", "127.0.0.1:38851", "400,000", "123,400,000", "7"],
+        ["n2", "down"],
+        ["c0", "up", "h:1"],
+    ]

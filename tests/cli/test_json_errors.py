@@ -1,0 +1,34 @@
+"""Tests of what a failed command prints with --json."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cli.conftest import Command
+from tests.server.loopback import Threaded
+
+
+@pytest.mark.parametrize(
+    "line, error",
+    [
+        ("status -c unknown", "cannot_connect"),
+        ("node drain n1 -c unknown", "cannot_connect"),
+        ("get", "usage"),
+        ("status --no-such-option", "usage"),
+        ("node list", "usage"),
+    ],
+)
+def test_error_is_printed_as_json(line: str, error: str, dr: Command) -> None:
+    done, plain = dr(*line.split(), "--json"), dr(*line.split())
+    assert (done.json["error"], done.json["exit_code"]) == (error, done.code)
+    assert done.json["message"] and done.json["message"] in done.err
+    assert (plain.code, plain.out, plain.err) == (done.code, b"", done.err)
+
+
+def test_no_error_follows_a_result(dr: Command, carts: Threaded) -> None:
+    done = dr("get", "missing", "--json")
+    assert done.code == 3 and "error" not in done.json
+
+
+def test_a_key_named_like_the_option_asks_for_no_json(dr: Command) -> None:
+    assert dr("get", "-c", "unknown", "--", "--json").out == b""
