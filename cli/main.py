@@ -30,6 +30,7 @@ with silent_interrupt():
         exact,
         keys,
         locks,
+        logs,
         metrics,
         nodes,
         prefixes,
@@ -90,7 +91,7 @@ def _add_commands(application: typer.Typer) -> None:
 
     add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
     add(CLUSTERS, upgrade.upgrade, redis_port.redis)
-    add(MONITORING, status.status, top.top, ui.ui, metrics.metrics, staleness.staleness)
+    add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
     add_group(
         MEMBERS,
         "node",

@@ -58,7 +58,7 @@ class CrashHistory:
             self._write()
 
     def describe(self) -> str:
-        reason = self.problem or "it was killed or it crashed; see its log in Ray's directory"
+        reason = self.problem or "it was killed or it crashed; see `dynamo-ray logs`"
         return (
             f"the process exited {self.early_exits} times in a row soon after its start ({reason});"
             f" the next start is delayed by {self.pause_s:.0f} s"

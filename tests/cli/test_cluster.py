@@ -622,7 +622,7 @@ def test_failed_coordinator_scale_exits_with_error_code(
     dr("start", "carts")
     fake.failure = failure
     done = dr("coordinator", "scale", "3", "--yes", "--json")
-    assert done.code == code and done.out == b"" and done.err.startswith("error: ")
+    assert done.code == code == done.json["exit_code"] and done.err.startswith("error: ")
 
 
 def test_coordinator_scale_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay) -> None:

@@ -17,6 +17,7 @@ NODES = "n1 n2 n3 n4 n5"
         ("-c carts node kill n3", "n3"),
         ("node replace -c carts ", NODES),
         ("ring plan -c carts --remove ", NODES),
+        ("logs -c carts ", f"{NODES} c1 c2"),
         ("node add -c carts ", ""),
         ("node drain -c unknown ", ""),
         ("node drain ", ""),  # two clusters run

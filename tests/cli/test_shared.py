@@ -198,7 +198,8 @@ def test_plain_put_and_delete_change_nothing_and_say_what_to_do(dr, client, key,
         ["delete", key, "--context", context, "--json"],
     ):
         done = dr(*command)
-        assert (done.code, done.out, done.err.count("\n")) == (8, b"", 1)
+        assert (done.code, done.err.count("\n")) == (8, 1)
+        assert [one["error"] for one in done.lines] == ["refused"] * ("--json" in command)
         assert f"holds a shared {kind}" in done.err and f"client.shared_{kind}(key)" in done.err
         assert "--force" in done.err and ("clear()" in done.err) == (command[0] == "delete")
     assert client.get(key, r=3).context == before.context

@@ -1,0 +1,83 @@
+"""Finds a member's output among the log files of Ray's workers on one machine.
+
+Ray names these files after workers, and forgets an actor's earlier workers. So each process of a
+member registers itself beside the logs, in SESSION/logs/dynamo_ray/CLUSTER/MEMBER/.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+MAX_PROCESSES = 20
+MAX_BYTES = 256 * 1024  # of each file
+_RAY_MARKERS = re.compile(r"^:(job_id|actor_name|task_name|task_attempt_\w+):.*\n", re.MULTILINE)
+
+
+class ProcessLog(NamedTuple):
+    """The output of one of a member's processes."""
+
+    started_ms: int
+    host: str
+    pid: int
+    path: str
+    text: str
+    omitted_bytes: int
+
+
+class MachineLogs(NamedTuple):
+    """The logs of one member on a machine, and the names of all members that have logs there."""
+
+    processes: list[ProcessLog]
+    members: list[str]
+
+
+def register(cluster: str, member: str) -> None:
+    """Record that this Ray worker runs a member, and give its log lines a time and a level."""
+    import ray
+
+    if logging.lastResort:
+        logging.lastResort.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    with suppress(OSError):  # a member must start even if this disk is full
+        record(_temp_dir(), cluster, member, ray.get_runtime_context().get_worker_id())
+
+
+def record(temp_dir: str, cluster: str, member: str, worker: str) -> None:
+    """Register a worker's log file as a member's, and forget the member's oldest processes."""
+    for log in Path(temp_dir).glob(f"session_[0-9]*/logs/worker-{worker}-*.err"):
+        folder = log.parent / "dynamo_ray" / cluster / member
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / log.stem).touch()
+        for old in sorted(folder.iterdir(), key=os.path.getmtime)[:-MAX_PROCESSES]:
+            old.unlink()
+
+
+def read(cluster: str, member: str, temp_dir: str = "") -> MachineLogs:
+    """Return a member's logs under `temp_dir`, by default the directory of this worker's Ray."""
+    found = MachineLogs([], [])
+    for logs in Path(temp_dir or _temp_dir()).glob("session_[0-9]*/logs"):
+        for entry in (logs / "dynamo_ray" / cluster).glob("*/worker-*"):
+            with suppress(FileNotFoundError):  # old logs may be cleaned up at any time
+                if entry.parent.name == member:
+                    found.processes.append(_tail(logs / f"{entry.name}.err", entry.stat().st_mtime))
+                found.members.append(entry.parent.name)
+    return found
+
+
+def _tail(path: Path, started_s: float) -> ProcessLog:
+    with path.open("rb") as file:
+        omitted = file.seek(max(0, path.stat().st_size - MAX_BYTES))
+        text = _RAY_MARKERS.sub("", file.read(MAX_BYTES).decode(errors="backslashreplace"))
+    pid = int(path.stem.rpartition("-")[2])
+    return ProcessLog(int(started_s * 1000), socket.gethostname(), pid, str(path), text, omitted)
+
+
+def _temp_dir() -> str:
+    from dynamo_ray.actors.fleet import temp_dir  # avoids an import cycle
+
+    return temp_dir()

@@ -1,0 +1,37 @@
+"""Collects a member's logs from all machines. It asks no member, so it also works for dead ones."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo_ray.actors.member_logs import MAX_PROCESSES, MachineLogs, ProcessLog, read
+
+
+class Logs(NamedTuple):
+    """A member's logs, oldest process first."""
+
+    processes: list[ProcessLog]
+    members: list[str]  # all that have logs
+    unanswered: int  # the number of Ray nodes that could not be searched
+
+
+def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
+    """Read the logs of a Ray cluster that has only this machine. Ray need not be running."""
+    return _merged([read(cluster, member, temp_dir)], 1)
+
+
+def logs_through_ray(cluster: str, member: str, ray_address: str) -> Logs:
+    """Search every Ray node, because a member may have run on several."""
+    from dynamo_ray.actors import placement
+    from dynamo_ray.actors.attaching import attach_ray
+
+    attach_ray(ray_address)
+    asked = len(placement.alive_ids())
+    return _merged(placement.do_on_each(read, cluster, member), asked)
+
+
+def _merged(answers: list[MachineLogs], asked: int) -> Logs:
+    # Ray nodes on the same machine report the same files.
+    processes = {one.path: one for answer in answers for one in answer.processes}
+    members = sorted({name for answer in answers for name in answer.members})
+    return Logs(sorted(processes.values())[-MAX_PROCESSES:], members, max(0, asked - len(answers)))
