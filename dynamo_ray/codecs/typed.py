@@ -71,8 +71,6 @@ def _for_type(kind: Any, name: str) -> TypedCodec:
             f"cannot resolve the annotations of {name} ({error}); define or import their types at"
             " the top level of the module, or create the client there and pass it to the task"
         ) from error
-    except RecursionError:
-        raise BadRequestError(f"{name} has a recursive type alias; use Any in its place") from None
     return TypedCodec(name, converter, builder.reads_back)
 
 
@@ -91,13 +89,19 @@ class _Scope(typing.NamedTuple):
     variables: dict[Any, Any]
     model: Any = None
 
+    def resolve(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        return tuple(
+            self.variables.get(arg, Any) if isinstance(arg, typing.TypeVar) else arg for arg in args
+        )
+
 
 class _Builder:
     """Builds the converters of one type and of all types in it."""
 
     def __init__(self) -> None:
         self.reads_back = False
-        self._records: dict[Any, Converter] = {}
+        # Records and aliases can refer to themselves. Their arguments may be unhashable.
+        self._named: list[tuple[Any, Converter]] = []
 
     def build(self, hint: Any, scope: _Scope) -> Converter:
         hint = NoneType if hint is None else hint
@@ -109,7 +113,12 @@ class _Builder:
         if isinstance(kind, typing.NewType):
             return self.build(kind.__supertype__, scope)
         if type(kind).__name__ == "TypeAliasType":
-            return self.build(kind.__value__[args] if args else kind.__value__, scope)
+            return self._alias(kind, args, scope)
+        if isinstance(kind, str | typing.ForwardRef):
+            name = getattr(kind, "__forward_arg__", kind)
+            if name not in scope.variables:
+                raise NameError(f"name {name!r} is not defined")
+            return self.build(scope.variables[name], scope)
         if args and getattr(kind, "__name__", None) in _QUALIFIERS:
             return self.build(args[0], scope)
         if kind is typing.Literal:
@@ -148,8 +157,21 @@ class _Builder:
                 if isinstance(scalar, type) and arrays.is_numpy(scalar):
                     return converters.Array(kind, scalar)
             return converters.Leaf(kind)
-        args = tuple(scope.variables.get(arg, arg) for arg in args)
-        return self._records.get((kind, args)) or self._record(kind, args)
+        args = scope.resolve(args)
+        return self._known(kind, args) or self._record(kind, args)
+
+    def _known(self, kind: Any, args: tuple[Any, ...]) -> Converter | None:
+        return next((built for key, built in self._named if key == (kind, args)), None)
+
+    def _alias(self, kind: Any, args: tuple[Any, ...], scope: _Scope) -> Converter:
+        args = scope.resolve(args)
+        if known := self._known(kind, args):
+            return known
+        alias = converters.OneOf([], is_optional=False)
+        self._named.append(((kind, args), alias))
+        target = kind.__value__[args] if args else kind.__value__
+        alias.members.append(self.build(target, scope._replace(variables={kind.__name__: kind})))
+        return alias
 
     def _hashable(self, hint: Any, scope: _Scope) -> Converter:
         built = self.build(hint, scope)
@@ -170,7 +192,7 @@ class _Builder:
             record, hints = _dataclass(kind)
         else:
             return None
-        self._records[kind, args] = record
+        self._named.append(((kind, args), record))
         self.reads_back |= hasattr(kind, "__post_init__") or hasattr(kind, "__pydantic_validator__")
         variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
         model = kind if isinstance(record, records.Model) else None
@@ -235,6 +257,8 @@ def _parts(value: Any) -> dict[Any, Any] | None:
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if _is_model(type(value)):
         fields = {name: getattr(value, name) for name in type(value).model_fields}
+        if value.model_config.get("use_enum_values"):  # which pydantic does not apply to defaults
+            fields |= {name: one.value for name, one in fields.items() if isinstance(one, Enum)}
         return fields | (value.model_extra or {})
     return value if isinstance(value, dict) else None
 

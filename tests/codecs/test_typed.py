@@ -1,0 +1,266 @@
+"""Tests of codecs by type, and of a program's own codec."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import InitVar, dataclass, field, make_dataclass, replace
+from datetime import date, datetime
+from enum import Enum
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+
+import numpy as np
+import pydantic
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+from numpy.typing import NDArray
+from pydantic import BaseModel, Field, create_model
+
+from dynamo_ray import BadRequestError, Codec, WrongTypeError, codec
+
+OBJECTS = codec("objects")
+T = TypeVar("T")
+
+
+class Size(Enum):
+    SMALL = "s"
+    LARGE = "l"
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    name: str
+    size: Size | None = None
+
+
+class Point(NamedTuple):
+    x: float
+    y: float
+
+
+class Visit(TypedDict):
+    day: date
+    item: NotRequired[Item]
+
+
+@dataclass
+class Cart:
+    items: list[Item]
+    stock: dict[Size, tuple[int, Point]]
+    note: int | Literal["none"] | Item
+
+
+@dataclass
+class Tree(Generic[T]):
+    value: T
+    children: list[Tree[T]]
+
+
+@dataclass
+class Doubled:
+    number: int
+    count: int = field(init=False, default=0)
+
+    def __post_init__(self) -> None:
+        if self.number < 0:
+            raise ValueError("negative")
+        self.number *= 2
+
+
+class User(BaseModel, arbitrary_types_allowed=True):
+    name: str = Field("a", alias="userName", exclude=True)
+    age: int = Field(1, gt=0)
+    size: Size = Field(Size.SMALL, strict=True)
+    embedding: np.ndarray | None = None
+    page: pydantic.HttpUrl | None = None
+    home: Path | None = None
+    seen: pydantic.AwareDatetime | None = None
+    friends: list[User] = []
+    item: Item | None = None
+    password: pydantic.SecretStr | None = None
+
+
+class Shirt(BaseModel, use_enum_values=True):
+    size: Size
+    worn: datetime | None = None
+    spare: Size = Size.LARGE
+    price: float = 0
+    anything: pydantic.JsonValue = None
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    age: int = Field(1, gt=0)
+
+
+def round_trip(kind: Any, value: Any) -> Any:
+    return codec(kind).decode(codec(kind).encode(value))
+
+
+@seed(1)
+@given(st.from_type(Cart))
+def test_dataclasses_round_trip(cart: Cart) -> None:
+    assert repr(round_trip(Cart, cart)) == repr(cart)
+
+
+@pytest.mark.parametrize(
+    "kind, value",
+    [
+        (list[Item], [Item("a")]),
+        (Item | None, None),
+        (Visit, {"day": date.min}),
+        (Visit, {"day": date.min, "item": Item("a")}),
+        (Tree[Size], Tree(Size.SMALL, [Tree(Size.LARGE, [])])),
+        (Doubled, Doubled(1)),
+        (Checked, Checked(2)),
+        (Shirt, Shirt(size="s", spare="l", price=1, anything={"a": [1]})),
+        (User, User(userName="b", embedding=np.array([np.nan, 1]), friends=[User(item=Item("a"))])),
+        (User, User(page="https://example.com", home="/a", seen="2020-01-01T00:00+02:00")),
+        (pydantic.RootModel[list[Item]], pydantic.RootModel[list[Item]]([Item("a")])),
+        (NDArray[np.float32], np.ones(2, "float32")),
+        (dict, {"a": {1}}),
+        (bool, False),
+    ],
+)
+def test_value_round_trips(kind: Any, value: Any) -> None:
+    back = round_trip(kind, value)
+    assert repr(back) == repr(value) or back == value
+
+
+def test_defaults_that_pydantic_did_not_validate_are_accepted() -> None:
+    back = round_trip(Shirt, Shirt(size="s", worn="2020-01-01T00:00Z"))
+    assert (back.spare, back.price) == ("l", 0)
+
+
+def test_objects_codec_reads_records_as_dicts() -> None:
+    assert OBJECTS.decode(codec(Item).encode(Item("a", Size.SMALL))) == {"name": "a", "size": "s"}
+    assert OBJECTS.decode(codec(User).encode(User(friends=[User()])))["friends"][0]["name"] == "a"
+
+
+def test_numpy_scalar_becomes_the_declared_type() -> None:
+    assert repr(round_trip(Point, Point(np.float32(0.5), np.int8(1)))) == "Point(x=0.5, y=1)"
+
+
+@pytest.mark.parametrize("value, data", [("a", b"a"), (b"a", b"a"), (-7, b"-7"), (0.1, b"0.1")])
+def test_simple_types_are_stored_as_other_clients_store_them(value: Any, data: bytes) -> None:
+    assert codec(type(value)).encode(value) == data
+    assert repr(codec(type(value)).decode(data)) == repr(value)
+
+
+@pytest.mark.parametrize(
+    "kind, value, stored, message",
+    [
+        (list[Item], [Item(1)], [{"name": 1}], r"value\[0\].name must be str, not int"),
+        (Item, Item("a", "xl"), {"name": "a", "size": "xl"}, "value.size"),
+        (Item, {"name": "a"}, ["a"], "must be"),
+        (Visit, {}, {}, "lacks the field 'day'"),
+        (Visit, {"day": datetime.min}, {"day": datetime.min}, "must be date"),
+        (list[int], [True], [1.5], "must be int"),
+        (tuple[int, int], (1, 2, 3), (1,), "2 items"),
+        (NDArray[np.float32], np.ones(1), np.ones(1), "dtype float32"),
+        (User, User.model_construct(age=0), {"age": 0}, "greater than 0"),
+        (Doubled, None, {"number": -1}, "must be Doubled|negative"),
+        (int, 1.5, 1, "int"),
+    ],
+)
+def test_wrong_value_is_refused_both_ways(kind: Any, value: Any, stored: Any, message: str) -> None:
+    with pytest.raises(WrongTypeError, match=message):
+        codec(kind).encode(value)
+    with pytest.raises(ValueError, match=message):
+        codec(kind).decode(OBJECTS.encode(stored))
+
+
+Twin = make_dataclass("Twin", [("name", str)])
+Hashed = create_model("Hashed", text=Annotated[str, pydantic.AfterValidator(lambda s: s + "#")])
+
+
+@pytest.mark.parametrize(
+    "kind, value, message",
+    [
+        (Twin, type("Child", (Twin,), {})("a"), "must be Twin, not Child"),
+        (list[Item | Twin], [Twin("a")], "read back as Item"),
+        (Size | str, "s", "read back as Size"),
+        (str | Size, Size.SMALL, "read back as str"),
+        (Hashed, Hashed(text="a"), "read back changed"),
+        (User, User(password="secret"), "read back changed"),
+        (float, 2**60 + 1, "exactly"),
+    ],
+)
+def test_value_that_would_change_is_refused(kind: Any, value: Any, message: str) -> None:
+    with pytest.raises(BadRequestError, match=message):
+        codec(kind).encode(value)
+
+
+def test_added_field_gets_its_default() -> None:
+    assert codec(Item).decode(codec(Twin).encode(Twin("a"))) == Item("a")
+
+
+NEWER = codec(Item).encode(Item("a", Size.SMALL))
+
+
+@pytest.mark.parametrize("old", [Twin, create_model("Old", name=str)])
+def test_field_that_a_rewrite_would_erase_is_refused(old: type) -> None:
+    with pytest.raises(ValueError, match="has the field 'size'"):
+        codec(old).decode(NEWER)
+
+
+@pytest.mark.parametrize(
+    "old, rename",
+    [
+        (TypedDict("Old", {"name": str}), lambda old: old | {"name": "b"}),
+        (
+            make_dataclass("Old", [("name", str), ("extra_fields", dict[str, Any])]),
+            lambda old: replace(old, name="b"),
+        ),
+        (
+            create_model("Old", name=str, __config__={"extra": "allow"}),
+            lambda old: old.model_copy(update={"name": "b"}),
+        ),
+    ],
+)
+def test_old_program_keeps_newer_fields(old: type, rename: Any) -> None:
+    rewritten = codec(old).encode(rename(codec(old).decode(NEWER)))
+    assert codec(Item).decode(rewritten) == Item("b", Size.SMALL)
+
+
+@pytest.mark.parametrize(
+    "kind, message",
+    [
+        (make_dataclass("Job", [("run", Callable[[], int])]), "in Job.run"),
+        (make_dataclass("Job", [("run", "Missing")]), "cannot resolve"),
+        (make_dataclass("Job", [("run", InitVar[int])]), "not a field"),
+        (set[Item], "use a list"),
+        (Path, "cannot store the type Path;"),
+    ],
+)
+def test_unsupported_type_is_refused_at_once(kind: Any, message: str) -> None:
+    with pytest.raises(BadRequestError, match=message):
+        codec(kind)
+
+
+def test_codec_of_classes_in_a_script_works_in_another_process() -> None:
+    script = """from __future__ import annotations
+import cloudpickle, dataclasses, dynamo_ray, pydantic, sys
+class Page(pydantic.BaseModel):
+    url: pydantic.HttpUrl
+@dataclasses.dataclass
+class Site:
+    pages: list[Page]
+    parent: Site | None = None
+cloudpickle.dump((dynamo_ray.codec(Site), Site([Page(url="http://a")])), sys.stdout.buffer)
+"""
+    sent, site = pickle.loads(subprocess.check_output([sys.executable, "-c", script], timeout=60))
+    assert sent.decode(sent.encode(site)) == site
+
+
+def test_own_codec_is_checked() -> None:
+    own = codec(Codec("hex", bytes.fromhex, bytes.hex))
+    assert own.name == "hex" and own.decode(own.encode("ff")) == "ff"
+    assert codec(own) is own and pickle.loads(pickle.dumps(own)) == own
+    with pytest.raises(WrongTypeError, match="must return bytes, not str"):
+        codec(SimpleNamespace(encode=str, decode=int)).encode(1)

@@ -1,0 +1,42 @@
+"""Version 1 of the objects format is read and written unchanged. Never rewrite the samples."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from pathlib import Path
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import numpy as np
+import pyarrow as pa
+
+from dynamo_ray import codec
+
+SAMPLES = Path(__file__).parent / "objects"
+VALUE = {
+    "plain": [None, True, -1, 0.1, "ü", b"\xff"],
+    (1, "key"): [{1, 2}, frozenset({3}), bytearray(b"a"), UUID(int=7)],
+    "numbers": [2**64, -(2**70), 1 + 2j, Decimal("1.50")],
+    "times": [
+        date(2020, 2, 29),
+        time(1, 2, 3, 4),
+        timedelta(-1, 2, 3),
+        datetime(2020, 1, 1, tzinfo=UTC),
+        datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=-5), "EST")),
+        datetime(2020, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris")),
+    ],
+    "scalars": [np.float32(1.5), np.datetime64(1, "ns"), np.str_("ü"), np.bytes_(b"a")],
+    "arrays": [np.arange(6, dtype=">i2").reshape(2, 3), np.array(["a", "bc"])],
+}
+TABLE = pa.table({"n": [1, None], "s": ["a", "b"]})
+
+
+def test_values_keep_their_bytes() -> None:
+    stored = (SAMPLES / "values").read_bytes()
+    assert repr(codec("objects").decode(stored)) == repr(VALUE)
+    assert codec("objects").encode(VALUE) == stored
+
+
+def test_stored_table_is_read() -> None:
+    assert codec("objects").decode((SAMPLES / "table").read_bytes()) == TABLE
