@@ -294,7 +294,7 @@ def test_python_blocks_compile(page: str) -> None:
             compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-@pytest.mark.parametrize("page", ["docs/simulator.md"])
+@pytest.mark.parametrize("page", ["docs/codecs.md", "docs/simulator.md"])
 def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
     exec(compile(program(page), page, "exec"), {})
 
