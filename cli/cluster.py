@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
@@ -20,6 +20,7 @@ from .exits import CommandError, Exit, UsageError
 from .interrupts import signals_ignored, signals_interrupt
 from .options import JSON, Change, Target, argument, flag, known_clusters, running_clusters
 from .reach import connected, name_of
+from .setting_values import StartOptions
 from .shape import Shape, SiteOptions
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_cl
 
 
 def start(
-    shape: Shape,
+    shape: StartOptions,
     site: SiteOptions,
     change: Change,
     name: str | None = argument(
@@ -112,6 +113,8 @@ def _start(
             # Called only to reject options that conflict with the cluster's settings.
             _plan(name, shape.arguments(), Path(old.data_dir))
             there = read_stored(Path(old.data_dir))
+            if there is not None:
+                shape.arguments().plain().check(there.charter)
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
             shape.arguments().check_running(name, *kept)
         if follow is not None:
@@ -183,12 +186,12 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
 
     arguments = arguments.plain()
     charter = check_start(folder, name, arguments)
-    how, since = "starts again, from its data in", "created with "
+    is_new = charter is None
     if charter is None:
-        charter, how, since = arguments.charter(name), "new, its data in", ""
+        charter = arguments.charter(name)
     settings, count = charter.settings, len(charter.members)
     quorums = f"N={settings.n} R={settings.r} W={settings.w}"
-    shape = f"{since}{count} node{'s' * (count != 1)}, {quorums}, {settings.durability}"
+    shape = f"{quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
         shape += ", encrypted"
     if port := arguments.redis(redis_port_in(folder)):
@@ -197,8 +200,12 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     several = max(on.values(), default=1) > 1
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
     where = f" on {', '.join(named)}" if on else ""
-    plan = f"cluster {name}: {shape}; {how} {folder}{where}"
-    if not since and settings.n == 1:
+    if is_new:
+        nodes = f"{count} node{'s' * (count != 1)}"
+        plan = f"cluster {name}: {nodes}, {shape}; new, its data in {folder}{where}"
+    else:  # the charter has only the first nodes, which may have changed since
+        plan = f"cluster {name}: starts again, from its data in {folder} ({shape})"
+    if is_new and settings.n == 1:
         plan += (
             "\neach key is on one node only, and this cannot change; for copies start a new "
             "cluster with 3 nodes"
@@ -224,7 +231,7 @@ def _start_members(
             exist_ok=exist_ok,
             ray_address=ray_address,
             node_memory=arguments.node_memory,
-            nodes_per_machine=arguments.nodes_per_machine,
+            nodes_per_machine=cast(Any, arguments.nodes_per_machine),
             encrypt=arguments.encrypt,
             redis_port=arguments.redis_port,
             follow_machines=arguments.follow_machines,

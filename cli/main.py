@@ -37,6 +37,7 @@ with silent_interrupt():
         redis_port,
         render,
         rings,
+        settings,
         simulate,
         staleness,
         status,
@@ -90,7 +91,7 @@ def _add_commands(application: typer.Typer) -> None:
             command(application, rich_help_panel=panel)(function)
 
     add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
-    add(CLUSTERS, upgrade.upgrade, redis_port.redis)
+    add(CLUSTERS, settings.settings, settings.restart, upgrade.upgrade, redis_port.redis)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
     add_group(
         MEMBERS,

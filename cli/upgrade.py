@@ -19,18 +19,19 @@ ROLLBACK_ADVICE = "to roll back, see docs/upgrading.md"
 # Two development builds can have the same version number and feature level.
 REBUILT_ADVICE = "; to restart them with another build of this version, add --all"
 OFF = "off"
+WAIT = option(
+    "How long to wait for each member to restart, and for the cluster to be healthy again.",
+    default=WAIT_S,
+    metavar="SECONDS",
+    min=0.1,
+    max=604_800,
+)
 
 
 def upgrade(
     target: Target,
     change: Change,
-    wait: float = option(
-        "How long to wait for each member to restart, and for the cluster to be healthy again.",
-        default=WAIT_S,
-        metavar="SECONDS",
-        min=0.1,
-        max=604_800,
-    ),
+    wait: float = WAIT,
     everybody: bool = flag("Also restart members that already run this version.", "--all"),
     encrypt: str | None = option(
         "Change the encryption of all connections. Takes the same values as `start --encrypt`.",

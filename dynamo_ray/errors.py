@@ -213,11 +213,20 @@ class InvalidContextError(DynamoError, ValueError):
         )
 
 
+def _how_to_allow(limit: str, size: int) -> str:
+    from dynamo_ray.core.setting_changes import how_to_allow  # keeps this module quick to import
+
+    return how_to_allow(limit, size)
+
+
 class KeyTooLargeError(DynamoError, ValueError):
     """The key is empty or longer than the cluster allows."""
 
     def __init__(self, limit: int, size: int) -> None:
-        super().__init__(f"the key has {size} bytes, but must have between 1 and {limit} bytes")
+        advice = f"; {_how_to_allow('key_bytes', size)}" if size else ""
+        super().__init__(
+            f"the key has {size} bytes, but must have between 1 and {limit} bytes{advice}"
+        )
         self.limit = limit
         self.size = size
 
@@ -227,7 +236,8 @@ class ValueTooLargeError(DynamoError, ValueError):
 
     def __init__(self, limit: int, size: int) -> None:
         super().__init__(
-            f"the value has {size:,} bytes but the limit is {limit:,}; store a pointer instead"
+            f"the value has {size:,} bytes but the limit is {limit:,};"
+            f" {_how_to_allow('value_bytes', size)}"
         )
         self.limit = limit
         self.size = size
@@ -242,8 +252,8 @@ class TooManySiblingsError(DynamoError, ValueError):
     def __init__(self, limit: int, siblings: int = 0) -> None:
         most = f"{siblings:,} versions or {limit:,} bytes" if siblings else f"{limit:,} bytes"
         super().__init__(
-            f"the key's concurrent values would exceed {most}; "
-            "read the key, and write one value back with its context"
+            f"the key's concurrent values would exceed {most}; read the key, and write one value"
+            " back with its context, or raise limits.siblings or limits.sibling_bytes"
         )
         self.limit = limit
         self.siblings = siblings

@@ -212,14 +212,14 @@ def test_existing_cluster_accepts_matching_settings(same: StartArguments) -> Non
         (arguments({"durability": "synced"}), "durability=written"),
         (arguments(nodes=5), "nodes=3"),
         (arguments({"limits": {"key_bytes": 100}}), "limits.key_bytes=99"),
-        (arguments({"times": {"no_such": 1}}), "times.no_such=nothing of that name"),
+        (arguments({"times": {"no_such": 1}}), "no setting 'no_such'"),
         (arguments(zones=("a",)), "zones="),
         (arguments(weights=(1.0, 1.0, 1.0)), "weights="),
     ],
     ids=str,
 )
 def test_existing_cluster_refuses_different_settings(other: StartArguments, word: str) -> None:
-    with pytest.raises(SettingsError, match="was created with") as caught:
+    with pytest.raises(SettingsError, match=r"was created with|runs with|times has") as caught:
         other.check(OLD.charter("x"))
     assert word in str(caught.value)
 

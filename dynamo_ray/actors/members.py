@@ -23,7 +23,7 @@ from typing import Any
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import disk_names, redis_setting
+from dynamo_ray.actors import disk_names, member_logs, redis_setting
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.ports import bind_error
@@ -166,6 +166,8 @@ class MemberActor:
         if encrypt := founding.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
         self._stopping = threading.Event()
+        if _actor_id():
+            member_logs.register(self.charter.name, name)
         self._run = CrashHistory(self.charter.name, name, _actor_id())
         self._begin_at = time.monotonic() + self._run.pause_s
         self.hosted = HostedServer(self._begin)
@@ -200,7 +202,11 @@ class MemberActor:
         return view_from(self.founding["view"])
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        return self.hosted.describe(wait_s)
+        return self.hosted.describe(wait_s) | self._charter_status()
+
+    def _charter_status(self) -> dict[str, Any]:
+        charter = self.charter
+        return {"charter": {"settings": charter.settings.to_dict(), "revision": charter.revision}}
 
     def introduce(self) -> Founding:
         return {**self.founding, "view": self.hosted.view_rows(ANSWER_S) or self.founding["view"]}
@@ -316,7 +322,7 @@ class CoordinatorActor(MemberActor):
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         server = self.hosted.server
         if self.leaving or (server is not None and server.leaving):
-            return {"state": LEAVING, "pid": os.getpid()}
+            return {"state": LEAVING, "pid": os.getpid(), **self._charter_status()}
         return super().describe(wait_s)
 
     def leave(self, timeout_s: float) -> bool:

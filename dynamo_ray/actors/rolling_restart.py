@@ -3,7 +3,7 @@
 Usually a member is stopped and Ray restarts its actor. A new actor is created instead if:
 
 - the old actor no longer exists,
-- the encryption mode changes, because Ray would restart the actor with its old arguments, or
+- the settings or the encryption mode change, because Ray would reuse the old arguments, or
 - the actor comes from an early release, and would stay dead if its restart failed (lasting.py).
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,12 @@ from dynamo_ray.actors import fleet, installed, pool
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
 from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 
 ANSWER_S = 5.0
@@ -47,6 +49,15 @@ class ObservedCluster:
     members: tuple[MemberState, ...]
     lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
+    charters: dict[str, Charter] = field(default_factory=dict)  # of members that report theirs
+
+    @property
+    def outdated(self) -> set[str]:
+        """The members that are known to have another charter than new actors get."""
+        return {name for name, one in self.charters.items() if one != self.place.charter}
+
+    def aiming_at(self, charter: Charter) -> ObservedCluster:
+        return replace(self, place=replace(self.place, charter=charter))
 
     def member(self, name: str) -> MemberState:
         return next(one for one in self.members if one.name == name)
@@ -72,15 +83,20 @@ def observe(cluster: str) -> ObservedCluster:
     for name in expected.keys() - roles.keys():
         described[name] = {"state": GONE}
     substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
-    members = []
+    members, charters = [], {}
     for name, role in (expected | roles).items():
         if name in described and (state := described[name]["state"]) != "removed":
             runs = {"runs": "", "machine": "", "encrypt": place.encrypt} | running.get(name, {})
             runs.pop("lasts", None)
+            if own := described[name].get("charter"):
+                settings, revision = settings_from(own["settings"]), own["revision"]
+                charters[name] = replace(place.charter, settings=settings, revision=revision)
             members.append(MemberState(name, role, state, installed="", **runs))
     lasting = frozenset(name for name, one in running.items() if one["lasts"])
     moving = len(placement.under_way)
-    return ObservedCluster(place, moving, described, in_order(members), lasting, substitute)
+    newest = max([place.charter, *charters.values()], key=lambda one: one.revision)
+    place, ordered = replace(place, charter=newest), in_order(members)
+    return ObservedCluster(place, moving, described, ordered, lasting, substitute, charters)
 
 
 def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
@@ -169,7 +185,7 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
             if "already" not in str(error):
                 raise
             if time.monotonic() > deadline:
-                why = "no member may be stopped now: another upgrade of this cluster is under way"
+                why = "no member may be stopped now: another upgrade or restart is under way"
                 raise UnavailableError(1, 0, why) from error
             time.sleep(fleet.GONE_POLL_S)
     try:
@@ -210,7 +226,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
         is_coordinator = member.role == COORDINATOR
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
         ray.wait([closing], timeout=STOP_S)
-        if member.name in observed.lasting and member.encrypt == encrypt:
+        if member.name in observed.lasting - observed.outdated and member.encrypt == encrypt:
             ray.kill(handle, no_restart=False)
             return
         fleet.remove(cluster, member.role, [member.name])

@@ -230,6 +230,8 @@ class Session:
             answer = await call_channel(channel, VIEW, (), timeout_s)
             if answer is not None:
                 self.learn(answer)
+                if hasattr(channel, "follow_settings"):  # a coordinator in this process
+                    channel.follow_settings(self.learn)
                 return
         raise ClusterNotFoundError(
             "no coordinator answers; check with `dynamo-ray status` that the cluster is running"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import os
 import secrets
 import shutil
@@ -42,7 +43,15 @@ from dynamo_ray.core.membership.machines import (
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
-from dynamo_ray.core.settings import Settings, SettingsError, settings_from
+from dynamo_ray.core.setting_changes import (
+    FIXED,
+    changed,
+    differences,
+    flat,
+    weakenings,
+    with_values,
+)
+from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import (
     BadRequestError,
     ClusterExistsError,
@@ -75,6 +84,7 @@ CANNOT_FOLLOW = (
     " cluster of several machines, or omit --follow-machines"
 )
 PORTS = f'a number from 1 to 65535, or "{OFF}"'
+_log = logging.getLogger("dynamo_ray.start")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +110,7 @@ class StartArguments:
         nodes = None if self.nodes is None else whole_number("nodes", self.nodes)
         return replace(
             self,
-            settings={name: _plain_setting(name, value) for name, value in self.settings.items()},
+            settings=plain_settings(self.settings),
             nodes=nodes,
             zones=plain_list("zones", self.zones, 'a list of names, as ["a", "b"]', plain_text),
             weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
@@ -130,7 +140,7 @@ class StartArguments:
         """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
         usual, copies = Settings(), self.copies
         quorums = {"n": copies, "r": min(usual.r, copies), "w": min(usual.w, copies)}
-        settings = settings_from(quorums | self.settings)
+        settings = with_values(usual, quorums | self.settings)
         if self.machines and "partitions" not in self.settings:
             partitions = partitions_for(self.nodes or 1, settings.partitions, len(self.machines))
             settings = replace(settings, partitions=partitions)
@@ -190,7 +200,29 @@ class StartArguments:
         return [(zone, "") for zone in self._zones(count)]
 
     def check(self, charter: Charter) -> None:
-        """Raise SettingsError if an argument differs from what the cluster was created with."""
+        """Raise SettingsError if an argument differs from the charter of a running cluster."""
+        self._check_fixed(charter)
+        changes = differences(charter.settings, changed(charter.settings, self.settings))
+        for name in sorted(changes.keys() & flat(self.settings).keys()):
+            actual, given = changes[name]
+            raise SettingsError(
+                f"cluster {charter.name!r} runs with {name}={actual}, not {given}; omit the option,"
+                f" or change it without downtime: `dynamo-ray settings {name}={given}`"
+            )
+
+    def applied_to(self, charter: Charter) -> Charter:
+        """Return the charter with which a stopped cluster starts. Raises SettingsError."""
+        self._check_fixed(charter)
+        settings = changed(charter.settings, self.settings)
+        # The arguments may come from a script that is older than the last change.
+        if weaker := "; ".join(weakenings(charter.settings, settings)):
+            raise SettingsError(
+                f"{weaker}; start cluster {charter.name!r} without that option, and if you do want"
+                " the change, make it with `dynamo-ray settings --force`"
+            )
+        return charter.with_settings(settings)
+
+    def _check_fixed(self, charter: Charter) -> None:
         if self.follow_machines:
             check_can_follow(charter)
         if self.spread and not any(member.machine for member in charter.members):
@@ -218,12 +250,8 @@ class StartArguments:
         if self.weights:
             yield "weights", list(self.weights), [member.weight for member in members]
         for name, given in self.settings.items():
-            actual = getattr(charter.settings, name)
-            if isinstance(given, dict):
-                for part, value in given.items():
-                    yield f"{name}.{part}", value, getattr(actual, part, "nothing of that name")
-            else:
-                yield name, given, actual
+            if name in FIXED:
+                yield name, given, getattr(charter.settings, name)
 
     def encrypted(self, before: str) -> str:
         return encryption_mode(self.encrypt) if self.encrypt else before
@@ -344,6 +372,11 @@ def check_memory(given: str) -> None:
         )
 
 
+def plain_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Convert settings to built-in types. Raises SettingsError if one has the wrong type."""
+    return {name: _plain_setting(name, value) for name, value in given.items()}
+
+
 def _plain_setting(name: str, given: Any) -> Any:
     try:
         if name not in ("limits", "times"):
@@ -379,8 +412,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
             )
         arguments.charter(name)
         return None
-    charter = stored.charter
-    arguments.check(charter)
+    charter = arguments.applied_to(stored.charter)
     for member in charter.members:
         try:
             check_ownership(
@@ -417,6 +449,11 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     """
     check_start(folder, name, arguments)
     if (stored := read_stored(folder, name)) is not None:
+        charter = arguments.applied_to(stored.charter)
+        for setting, values in differences(stored.charter.settings, charter.settings).items():
+            _log.warning("%s changes from %s to %s", setting, *values)
+        stored = replace(stored, charter=charter)
+        save_defaults(stored)  # before any member uses the new settings
         memory = arguments.node_memory or stored.node_memory
         encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
         return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
@@ -433,13 +470,18 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
 
 def save_defaults(started: StoredCluster) -> None:
     """Save the settings that can change in CLUSTER.json, as the defaults for the next start."""
-    if _defaults(_read(started.folder / CHARTER_FILE)) != _defaults(started):
+    saved = _read(started.folder / CHARTER_FILE)
+    if (saved.charter, _defaults(saved)) != (started.charter, _defaults(started)):
         _write(started)
 
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting"
     return {name: getattr(cluster, name) for name in names}
+
+
+def keep_charter(folder: Path, charter: Charter) -> bool:
+    return _keep(folder, charter.cluster_id, charter=charter)
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:

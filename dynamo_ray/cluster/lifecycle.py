@@ -289,7 +289,7 @@ def start(
     limits: dict[str, Any] | None = None,
     times: dict[str, Any] | None = None,
     node_memory: str | None = None,
-    nodes_per_machine: int | str | None = None,
+    nodes_per_machine: int | Literal["cores"] | None = None,
     encrypt: str | None = None,
     redis_port: int | str | None = None,
     spread: bool = False,
@@ -301,10 +301,11 @@ def start(
     The cluster has `nodes` storage nodes (default 5) and keeps `n` copies of each key (default 3).
     Reads wait for `r` replies and writes for `w` (default 2 each). With fewer nodes, these defaults
     shrink to fit. Node i has the zone `zones[i % len(zones)]` and the weight `weights[i]`. All of
-    these are fixed at creation, so on a restart omit them or pass the original values.
+    these but `r` are fixed at creation, so on a restart omit them or pass the original values.
 
     `data_dir` is the data directory (default ~/.dynamo_ray/data/NAME). The settings `durability`,
-    `partitions`, `limits` and `times` are described in docs/settings.md.
+    `partitions`, `limits` and `times` are described in docs/settings.md, which also says which of
+    them a restart can change.
 
     Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
     connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one. Further
@@ -657,7 +658,7 @@ def _launch(
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
         up = {name: handle for name, handle in nodes.items() if name not in absent}
         described = fleet.wait_until_up(up)
-        _log.info("the nodes are up; starting %d coordinators", len(homes))
+        _log.info("the nodes are up; starting %d coordinator%s", len(homes), "s" * (len(homes) > 1))
         # The nodes' views may still list extra coordinators from an earlier start.
         view = fleet.merged(View(), described.values())
         view = with_leave_records(view, homes, time.time_ns() // 1_000_000)

@@ -10,17 +10,20 @@ from __future__ import annotations
 import os
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from dynamo_ray import profiles
 from dynamo_ray.client.rows import bool_of, seconds_of
-from dynamo_ray.cluster import node_plans, upgrading
-from dynamo_ray.cluster.arguments import plain_number, short_repr
+from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
+from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
+from dynamo_ray.cluster.directory import plain_settings
 from dynamo_ray.cluster.node_plans import Planner, member_of
+from dynamo_ray.cluster.reconfiguring import Restart
 from dynamo_ray.cluster.upgrading import Upgrade
+from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import removal_by_operator
 from dynamo_ray.core.membership.following_checks import holds_nothing
@@ -302,10 +305,11 @@ def _checked_arguments(force: bool, timeout_s: float, moved: OnTransfers) -> tup
 
 
 class NodeChanges:
-    """The methods of `Cluster` that add, drain, remove, replace and upgrade nodes."""
+    """The methods of `Cluster` that add, drain, remove, replace, restart and upgrade nodes."""
 
     name: str
     encrypt: str
+    charter: Charter
 
     def add_node(
         self,
@@ -450,4 +454,51 @@ class NodeChanges:
         plan = upgrading.upgrade(self.name, dry_run, timeout_s, everybody, encrypt)
         if plan.encrypt is not None and not dry_run:
             self.encrypt = plan.encrypt
+        return plan
+
+    def restart(
+        self, members: Sequence[str] | None = None, *, dry_run: bool = False, wait_s: float = 600.0
+    ) -> Restart:
+        """Restart all members, or those in `members`, one at a time while the cluster serves.
+
+        `wait_s` limits each wait for a member to come back and for the cluster to be healthy.
+        Returns the plan. With `dry_run`, nothing is restarted.
+
+        Raises BadRequestError for an unknown name or if a restart would change a member's release,
+        UnavailableError if the cluster is not healthy enough to begin, and TimeoutError.
+        """
+        if members is not None:
+            members = plain_list("members", members, 'a list of names, as ["n1"]', plain_text)
+        dry_run, wait_s = bool_of("dry_run", dry_run), seconds_of("wait_s", wait_s)
+        return reconfiguring.restart(self.name, members, dry_run, wait_s)
+
+    def settings(self) -> dict[str, Any]:
+        """Return the cluster's newest settings by name, such as "r" and "limits.value_bytes"."""
+        return reconfiguring.current(self.name)[0]
+
+    def change_settings(
+        self,
+        *,
+        r: int | None = None,
+        durability: str | None = None,
+        limits: dict[str, Any] | None = None,
+        times: dict[str, Any] | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        wait_s: float = 600.0,
+    ) -> Restart:
+        """Change settings by a rolling restart, also for later starts; see docs/settings.md.
+
+        The settings are given as in `start`, and those that depend on them rise with them. A change
+        that weakens a guarantee needs `force`. After an interruption or an error, call it again.
+
+        Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
+        """
+        from dynamo_ray.actors import fleet
+
+        values = {"r": r, "durability": durability, "limits": limits, "times": times}
+        given = plain_settings({name: one for name, one in values.items() if one is not None})
+        force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
+        plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
+        self.charter = fleet.locate(self.name).charter
         return plan

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -90,14 +91,11 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
         encrypt = encryption_mode(encrypt) if encrypt else None
     observed = rolling_restart.observe(cluster)
     members = rolling_restart.with_installed(observed)
-    _check_installed(members)
+    check_installed(members)
     if encrypt:
         _check_encrypted(observed, encrypt)
     waiting = _turns(members, encrypt, {one.name for one in members} if everybody else set())
-    expected: list[str] = []
-    if waiting:
-        settings, nodes = observed.place.charter.settings, [one.role for one in members]
-        expected += risks(nodes.count(NODE_ROLE), settings.n, settings.r, settings.w)
+    expected = list(risks_of(observed, waiting))
     if encrypt and not all(one.encrypt for one in members):
         hosts = rolling_restart.old_clients(observed)
         connected = f": some are connected now, from {', '.join(hosts)}" if hosts else ""
@@ -115,6 +113,15 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
     )
 
 
+def risks_of(observed: ObservedCluster, restarting: Collection[str]) -> tuple[str, ...]:
+    """Return warnings about the requests that will fail while these members restart."""
+    nodes = {one.name for one in observed.members if one.role == NODE_ROLE}
+    if nodes.isdisjoint(restarting):
+        return ()
+    settings = observed.place.charter.settings
+    return tuple(risks(len(nodes), settings.n, settings.r, settings.w))
+
+
 def _turns(
     members: tuple[MemberState, ...], encrypt: str | None, also: set[str]
 ) -> tuple[str, ...]:
@@ -122,7 +129,7 @@ def _turns(
     return restart_order(members, VERSION, also | otherwise | with_other_level(members, LATEST))
 
 
-def _check_installed(members: tuple[MemberState, ...]) -> None:
+def check_installed(members: tuple[MemberState, ...]) -> None:
     problems: dict[str, str] = {}
     for one in members:
         if one.machine and (one.installed, one.installed_level) != RELEASE:
@@ -174,11 +181,17 @@ def execute(
     from dynamo_ray.actors import rolling_restart
 
     with rolling_restart.upgrade_lock(cluster):
-        _Rollout(cluster, timeout_s, encrypt).run(everybody)
+        members = rolling_restart.observe(cluster).members if everybody else ()
+        Rollout(cluster, timeout_s, encrypt).run([one.name for one in members])
 
 
-class _Rollout:
-    def __init__(self, cluster: str, timeout_s: float, encrypt: str | None) -> None:
+class Rollout:
+    """One rolling restart, named `task` in messages. The caller holds the upgrade lock."""
+
+    def __init__(
+        self, cluster: str, timeout_s: float, encrypt: str | None = None, task: str = "upgrade"
+    ) -> None:
+        self._task = task
         self._cluster = cluster
         self._timeout_s = timeout_s
         self._encrypt = encrypt
@@ -188,14 +201,12 @@ class _Rollout:
         self._forced: set[str] = set()  # members to restart even if they are up to date
         self._done = 0
 
-    def run(self, everybody: bool) -> None:
+    def run(self, forced: Collection[str]) -> None:
         from dynamo_ray.actors import rolling_restart
 
-        if everybody:
-            self._forced = {one.name for one in rolling_restart.observe(self._cluster).members}
+        self._forced = set(forced)
         observed, waiting = self._next()
-        if waiting and self._encrypt is not None:
-            _save_encryption(observed, self._encrypt)
+        self._save(observed, waiting)
         while waiting:
             before, member = observed.described, observed.member(waiting[0])
             down_s = self._restart(observed, member)
@@ -223,15 +234,24 @@ class _Rollout:
         charter = observed.place.charter
         save_addresses(charter.name, charter.cluster_id, observed.place.addresses)
 
-    def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
-        """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
+    def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
+        """Save what later starts must keep. Called before the first member restarts."""
+        if waiting and self._encrypt is not None:
+            _save_encryption(observed, self._encrypt)
+
+    def _observe(self) -> tuple[ObservedCluster, set[str]]:
+        """Return the cluster's status, and the members to restart whatever their release."""
         from dynamo_ray.actors import rolling_restart
 
+        return rolling_restart.observe(self._cluster), self._forced
+
+    def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
+        """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
         limit_s = self._timeout_s if self._done else SETTLE_S
         deadline, last_reason = time.monotonic() + limit_s, ""
         while True:
-            observed = rolling_restart.observe(self._cluster)
-            waiting = _turns(observed.members, self._encrypt, self._forced)
+            observed, also = self._observe()
+            waiting = _turns(observed.members, self._encrypt, also)
             if any(one.state in INTERRUPTED for one in observed.members):
                 return observed, waiting
             reasons = list(restart_blockers(observed.described, observed.moving))
@@ -245,9 +265,9 @@ class _Rollout:
                     why = f"no member may be stopped now: {why}"
                     raise UnavailableError(len(observed.members), 0, why)
                 raise TimeoutError(
-                    f"the upgrade stopped because cluster {self._cluster!r} is still unhealthy"
-                    f" after {limit_s:g} s ({why}); fix that, then run the same upgrade again to"
-                    " continue"
+                    f"the {self._task} stopped because cluster {self._cluster!r} is still"
+                    f" unhealthy after {limit_s:g} s ({why}); fix that, then run the same"
+                    f" {self._task} again to continue"
                 )
             if reasons[0] != last_reason:
                 last_reason = reasons[0]
@@ -294,9 +314,9 @@ class _Rollout:
             if now > min(progress_at + RESTART_S, began + self._timeout_s):
                 why = status.get("problem") or f"it is {status['state']}"
                 raise TimeoutError(
-                    f"the upgrade stopped because {member.name} did not come back with release"
+                    f"the {self._task} stopped because {member.name} did not come back with"
                     f" {self._target} after its restart ({why}); fix that, then run the same"
-                    " upgrade again to continue"
+                    f" {self._task} again to continue"
                 )
             time.sleep(POLL_S)
 

@@ -9,6 +9,8 @@ from typing import Any
 
 MIB = 1024 * 1024
 SIBLINGS = 256
+UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
+UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 
 
 class SettingsError(ValueError):
@@ -102,7 +104,7 @@ class Times:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Settings that are fixed when a cluster is created. Raises SettingsError if they are invalid.
+    """A cluster's settings. Raises SettingsError if they are invalid.
 
     `n` is the number of copies of each key. `r` and `w` are the read and write quorums (Dynamo
     §4.5). `partitions` is the number of partitions of the ring (Dynamo §6.2). `durability` is

@@ -104,7 +104,7 @@ class Session:
         if words is TOO_LARGE:
             raise CommandError(
                 f"ERR the command exceeds {self.server.max_command_bytes >> 20} MiB; send fewer"
-                f" keys, and values of up to {self.limits.value_bytes} bytes"
+                f" keys, and values of up to {self.limits.value_bytes} bytes (limits.value_bytes)"
             )
         if command is None:
             raise refusals.unknown(words)

@@ -19,7 +19,12 @@ from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.charter import Charter
-from dynamo_ray.core.membership.levels import FIRST_REVISION, Level
+from dynamo_ray.core.membership.levels import (
+    FIRST_REVISION,
+    Level,
+    charter_bits,
+    published_charters,
+)
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import (
     RANDOM_BYTES,
@@ -66,6 +71,7 @@ from dynamo_ray.wire.handshake import Identity
 # Grace period at shutdown, in which clients learn of it and switch to another coordinator.
 GRACE_S = 0.3
 LEAVE_POLL_S = 0.01
+MIXED_SETTINGS = "members run with different settings; if a change was interrupted, run it again"
 SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
 
 
@@ -300,6 +306,8 @@ class CoordinatorServer(Member):
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
+        if published_charters(self.connected_nodes()) - {charter_bits(self.charter.revision)}:
+            known["advice"].append(MIXED_SETTINGS)
         return known | self.extra_status() | (self.redis.status() if self.redis else {})
 
     def metrics(self) -> dict[str, Rows]:

@@ -6,14 +6,13 @@ import os
 import re
 from contextlib import suppress
 
+from dynamo_ray.core.settings import UNITS
 from dynamo_ray.machine import PAGE, cgroup_files, memory
 
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
 # Ray, its object store, applications, and a node that is starting.
 SHARE = "50%"
-UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
-UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
 MIN_DATA_BYTES = 64 * 2**20

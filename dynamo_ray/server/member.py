@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dynamo_ray import runtime
+from dynamo_ray import native, runtime
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
@@ -120,6 +120,10 @@ class Member:
     def ring(self) -> Ring:
         return self.placement.ring
 
+    def connected_nodes(self) -> list[MemberRecord]:
+        records = self.view.nodes()
+        return [records[node] for node, peer in self.peers.items() if peer.connected]
+
     # ---- hooks for subclasses
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -163,7 +167,7 @@ class Member:
             "longest_hold_ms": round(self.longest_stall_s * 1000, 1),
             "uptime_s": round(runtime.wall_s() - self.started_at, 1),
             "epoch": self.ring.epoch.hex(),
-            "advice": [*advice(), *self._certificate_advice()],
+            "advice": [*advice(), *native.advice(), *self._certificate_advice()],
             "metrics": self.metrics(),
             "tls": {} if self.listener is None else self.listener.lock.status(),
         }

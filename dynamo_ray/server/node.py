@@ -19,7 +19,7 @@ from typing import Any
 from dynamo_ray import runtime
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.charter import Charter
-from dynamo_ray.core.membership.levels import FIRST_REVISION
+from dynamo_ray.core.membership.levels import FIRST_REVISION, charter_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -444,7 +444,8 @@ class NodeServer(Member):
         self.incarnation = incarnation
         self.node.on_incarnation(incarnation)
         if self.record is not None:
-            self.announce(replace(self.record, incarnation=incarnation, revision=FIRST_REVISION))
+            revision = FIRST_REVISION + charter_bits(self.charter.revision)
+            self.announce(replace(self.record, incarnation=incarnation, revision=revision))
 
     def start_voting(self) -> None:
         self._exact_keys.begin()
@@ -628,7 +629,7 @@ async def open_node(
     server.join(
         MemberRecord(
             incarnation,
-            FIRST_REVISION,
+            FIRST_REVISION + charter_bits(charter.revision),
             member.node,
             NODE_ROLE,
             member.name,

@@ -94,7 +94,7 @@ class NodeStorage:
         self, disk: RealDisk, store: Store, charter: Charter, recovering: RecoveryProgress
     ) -> None:
         times, limits = charter.settings.times, charter.settings.limits
-        keep_ms = int(times.timeout_max_s * 10_000)
+        keep_ms = int(times.remember_s * 1000)
         self.puts = RecentPuts(keep_ms, limits.remembered_puts, new_map)
         self.puts.remember(load_puts(disk).items())
         recovering.begin()
@@ -116,7 +116,7 @@ class NodeStorage:
         self._disk = disk
         self._store = store
         # How long log segments are kept, so that a restarted node can recognise retried puts.
-        self._keep_s = times.timeout_max_s * 10
+        self._keep_s = times.remember_s
         self._positions: deque[tuple[float, int]] = deque()
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1

@@ -217,7 +217,7 @@ def test_start_plan_checks_existing_data_directory(
     done = dr("start", "other", "--nodes", "9", "--data-dir", str(tmp_path), "--dry-run")
     assert done.code == 2 and "nodes=5, not 9" in done.err
     done = dr("start", "other", "--data-dir", str(tmp_path), "--dry-run")
-    assert "5 nodes" in done.err and "again" in done.err
+    assert "N=3" in done.err and "again" in done.err
 
 
 def test_start_is_refused_while_data_disk_is_not_mounted(

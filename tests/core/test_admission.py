@@ -25,10 +25,10 @@ def test_batch_within_limits_and_single_large_value_are_admitted(message: Any) -
 @pytest.mark.parametrize(
     ("message", "text"),
     [
-        (ClientGet([b"k"] * 4), "4 keys in one request; the limit is 3, so split it"),
+        (ClientGet([b"k"] * 4), "4 keys in one request; limits.batch_keys is 3, so split it"),
         (
             put_of(keys=[b"a", b"b"], values=[b"12", b"345"]),
-            "5 bytes in one request; the limit is 4, so split it",
+            "5 bytes in one request; limits.batch_bytes is 4, so split it",
         ),
         ("nonsense", "expected a client request, got str"),
     ],

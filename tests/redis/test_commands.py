@@ -66,7 +66,7 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
         f"DEL {'a ' * 100_001}": "split it",
         'SET "" v': "1 to 1024 bytes",
         f"MSET b 1 {'k' * 1025} 2": "1 to 1024 bytes",
-        f"APPEND a {'v' * 2**20}": "split the value",
+        f"APPEND a {'v' * 2**20}": "limits.value_bytes=2MiB",
     }
 
     async def scenario():

@@ -34,7 +34,7 @@ def complete_status(cluster: dynamo_ray.Cluster) -> dynamo_ray.Status:
 
 def enable_tls(cluster: dynamo_ray.Cluster, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Switch the cluster to TLS. Interrupt the upgrade after one member, then run it again."""
-    restart = upgrading._Rollout._restart
+    restart = upgrading.Rollout._restart
 
     def restart_only_one(self: Any, *args: Any) -> float:
         if self._done:
@@ -42,7 +42,7 @@ def enable_tls(cluster: dynamo_ray.Cluster, folder: Path, monkeypatch: pytest.Mo
         return restart(self, *args)
 
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
-        broken.setattr(upgrading._Rollout, "_restart", restart_only_one)
+        broken.setattr(upgrading.Rollout, "_restart", restart_only_one)
         cluster.upgrade(encrypt=str(folder))
     current = complete_status(cluster)
     assert [bool(node.tls) for node in current.nodes] == [True, False, False, False]

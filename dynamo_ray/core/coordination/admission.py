@@ -25,14 +25,17 @@ def refusal(
         return Refused(Code.BAD_REQUEST, f"expected a client request, got {type(message).__name__}")
     count = len(message.keys)
     if count > limits.batch_keys:
-        text = f"{count} keys in one request; the limit is {limits.batch_keys}, so split it"
+        text = f"{count} keys in one request; limits.batch_keys is {limits.batch_keys}, so split it"
         return Refused(Code.BAD_REQUEST, text)
     values = () if isinstance(message, ClientGet) else message.values
     size = sum(map(len, filter(None, values))) if count > 1 else 0
     if size > limits.batch_bytes:
-        text = f"{size:,} bytes in one request; the limit is {limits.batch_bytes:,}, so split it"
+        text = (
+            f"{size:,} bytes in one request; limits.batch_bytes is {limits.batch_bytes:,}, so"
+            " split it"
+        )
         return Refused(Code.BAD_REQUEST, text)
     if waiting >= limits.in_flight and not has_share:
-        text = f"the coordinator is overloaded with {waiting} requests in flight"
+        text = f"the coordinator is overloaded with {waiting} requests in flight (limits.in_flight)"
         return Refused(Code.OVERLOADED, text)
     return None

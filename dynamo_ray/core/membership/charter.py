@@ -1,12 +1,12 @@
-"""The charter: a cluster's id, name, settings and first storage nodes, fixed at its creation.
+"""The charter: a cluster's id, name, settings and first storage nodes.
 
-Every node stores the charter with its data and every coordinator receives it at startup, so no
-central service has to provide it. The initial ring is computed from the charter (Dynamo §4.2).
+Every member receives the charter at startup, so no central service has to provide it. Only the
+settings can change. The initial ring is computed from the charter (Dynamo §4.2).
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim
@@ -21,10 +21,11 @@ class CharterError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Charter:
-    """The data that is fixed when a cluster is created: its id, name, settings and first nodes.
+    """A cluster's id, name, settings and first nodes.
 
     `nodes_per_machine` is the number of storage nodes that the operator requested for each machine,
-    as text: a number, "cores" for one node per core, or "" if none was requested.
+    as text: a number, "cores" for one node per core, or "" if none was requested. `revision` counts
+    the changes of the settings.
     """
 
     cluster_id: bytes
@@ -32,6 +33,12 @@ class Charter:
     settings: Settings
     members: tuple[Member, ...]
     nodes_per_machine: str = ""
+    revision: int = 0
+
+    def with_settings(self, settings: Settings) -> Charter:
+        if settings == self.settings:
+            return self
+        return replace(self, settings=settings, revision=self.revision + 1)
 
     def ring(self) -> Ring:
         return claim(self.members, self.settings.partitions, self.settings.n)
@@ -64,6 +71,7 @@ class Charter:
                 for m in self.members
             ],
             **each,
+            **({"revision": self.revision} if self.revision else {}),  # older releases ignore it
         }
 
 
@@ -87,7 +95,8 @@ def charter_from(data: dict[str, Any]) -> Charter:
         )
         settings = settings_from(data["settings"])
         each = str(data.get("nodes_per_machine", ""))
-        return Charter(bytes.fromhex(data["cluster_id"]), data["name"], settings, members, each)
+        cluster_id, revision = bytes.fromhex(data["cluster_id"]), int(data.get("revision", 0))
+        return Charter(cluster_id, data["name"], settings, members, each, revision)
     except (KeyError, TypeError, AttributeError) as error:
         raise CharterError(
             f"the charter of cluster {name!r} is corrupt: a field is missing or invalid ({error});"

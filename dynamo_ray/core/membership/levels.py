@@ -20,6 +20,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import NodeId
 
 REVISIONS = 1 << 32
+CHARTER_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its charter's revision
 
 
 class Level(IntEnum):
@@ -53,6 +54,22 @@ FIRST_REVISION = LATEST * REVISIONS
 
 def published_level(record: MemberRecord) -> int:
     return record.revision // REVISIONS
+
+
+def charter_bits(charter_revision: int) -> int:
+    """Return what a node adds to FIRST_REVISION to publish the revision of its charter."""
+    return charter_revision * CHARTER_UNIT % REVISIONS
+
+
+def published_charters(nodes: Iterable[MemberRecord]) -> set[int]:
+    """Return the distinct `charter_bits` of these nodes."""
+    return {charter_bits(one.revision // CHARTER_UNIT) for one in nodes}
+
+
+def agree_on_other_charter(nodes: Iterable[MemberRecord], charter_revision: int) -> bool:
+    """Return whether all `nodes` publish the same revision of the charter, but not this one."""
+    published = published_charters(nodes)
+    return len(published) == 1 and charter_bits(charter_revision) not in published
 
 
 def level_from_status(status: Mapping[str, Any]) -> int:

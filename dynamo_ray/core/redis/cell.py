@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
 from dynamo_ray.core.redis.own_keys import PROTECTED, is_own, is_own_with, may_be_own
+from dynamo_ray.core.setting_changes import how_to_allow
 from dynamo_ray.core.settings import Limits
 
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
@@ -54,12 +55,12 @@ def size_problem(limits: Limits, key: bytes, value_bytes: int) -> str:
     if not 0 < len(key) <= limits.key_bytes:
         return (
             f"ERR a key has 1 to {limits.key_bytes} bytes here, and this one has {len(key)};"
-            " use a prefix or a hash of it"
+            " use a prefix or a hash of it, or raise limits.key_bytes"
         )
     if value_bytes > limits.value_bytes:
         return (
             f"ERR string exceeds maximum allowed size of {limits.value_bytes} bytes;"
-            " split the value over several keys"
+            f" {how_to_allow('value_bytes', value_bytes)}"
         )
     return ""
 

@@ -1,0 +1,159 @@
+"""Rolling restarts that keep the release: of chosen members, or of all to change their settings.
+
+The settings are among an actor's arguments, so each member gets a new actor, which Ray then also
+restarts with the new settings. The rules are in core/setting_changes.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.directory import keep_charter
+from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED
+from dynamo_ray.core.setting_changes import changed, differences, flat, steps, weakenings
+from dynamo_ray.core.settings import Settings, SettingsError
+from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
+from dynamo_ray.profiles import CHARTER_FILE
+
+if TYPE_CHECKING:
+    from dynamo_ray.actors.rolling_restart import ObservedCluster
+
+_log = logging.getLogger("dynamo_ray.upgrade")
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """The plan for a rolling restart.
+
+    - `members`: the names of the members to restart, in order
+    - `changes`: the old and the new value of each setting that changes
+    - `rounds`: how often each member restarts
+    - `risks`: warnings about what may fail during the restart or after the change
+    """
+
+    members: tuple[str, ...]
+    changes: dict[str, tuple[Any, Any]]
+    rounds: int
+    risks: tuple[str, ...]
+
+
+def current(cluster: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the cluster's newest settings, and the members that still run with earlier ones."""
+    from dynamo_ray.actors import rolling_restart
+
+    observed = rolling_restart.observe(cluster)
+    return flat(observed.place.charter.settings), sorted(observed.outdated)
+
+
+def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: float) -> Restart:
+    """Restart the members `names`, or all if it is None, one at a time. Return the plan."""
+    from dynamo_ray.actors import rolling_restart
+
+    observed = rolling_restart.observe(cluster)
+    known = [one.name for one in observed.members]
+    for name in names or ():
+        if name not in known:
+            raise BadRequestError(
+                f"cluster {cluster!r} has no member {name!r}; choose from {', '.join(known)}"
+            )
+    members = _to_restart(observed, set(known if names is None else names))
+    if not dry_run:
+        with rolling_restart.upgrade_lock(cluster):
+            upgrading.Rollout(cluster, wait_s, task="restart").run(members)
+    return Restart(members, {}, 1, upgrading.risks_of(observed, members))
+
+
+def change(
+    cluster: str, given: Mapping[str, Any], force: bool, dry_run: bool, wait_s: float
+) -> Restart:
+    """Change the settings `given` by rolling restarts, and return the plan."""
+    from dynamo_ray.actors import rolling_restart
+
+    if dry_run:
+        return _plan(rolling_restart.observe(cluster), given, force)[0]
+    with rolling_restart.upgrade_lock(cluster):
+        observed = rolling_restart.observe(cluster)
+        plan, rounds = _plan(observed, given, force)
+        charter = observed.place.charter
+        for number, settings in enumerate(rounds, 1):
+            if len(rounds) > 1:
+                _log.info("round %d of %d", number, len(rounds))
+            charter = charter.with_settings(settings)
+            _SettingsRollout(charter, wait_s).run(())
+    if plan.members:
+        time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
+    return plan
+
+
+def _plan(
+    observed: ObservedCluster, given: Mapping[str, Any], force: bool
+) -> tuple[Restart, list[Settings]]:
+    charter = observed.place.charter
+    wanted = changed(charter.settings, given)
+    weaker = tuple(weakenings(charter.settings, wanted))
+    if weaker and not force:
+        raise SettingsError(f"{'; '.join(weaker)}; to accept that, add --force (force=True)")
+    up = {one.name for one in observed.members if one.state == "up"}
+    if old := sorted(up - observed.charters.keys()):
+        raise BadRequestError(
+            f"the release of {', '.join(old)} cannot change settings; run `dynamo-ray upgrade"
+            " --all` first"
+        )
+    # A silent member may be the only one that has the settings of an interrupted change.
+    existing = {one.name for one in observed.members if one.state != GONE}
+    if silent := sorted(existing - observed.charters.keys()):
+        why = f"no answer from {', '.join(silent)}; change settings when all members are up"
+        raise UnavailableError(len(existing), len(existing) - len(silent), why)
+    rounds = steps([one.settings for one in observed.charters.values()], wanted)
+    after = observed.aiming_at(charter.with_settings(wanted))
+    members = _to_restart(observed, after.outdated)
+    risks = *weaker, *upgrading.risks_of(observed, members)
+    return Restart(members, differences(charter.settings, wanted), len(rounds), risks), rounds
+
+
+def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
+    """Return the members to restart. Raises BadRequestError if that would change a release."""
+    from dynamo_ray.actors import rolling_restart
+
+    members = observed.members
+    if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
+        raise BadRequestError(
+            f"the release of {', '.join(other)} differs from that of this program; run"
+            " `dynamo-ray upgrade` first"
+        )
+    first = [one.name for one in members if one.state in INTERRUPTED]
+    order = tuple(dict.fromkeys([*first, *(one.name for one in members if one.name in names)]))
+    if order:
+        upgrading.check_installed(rolling_restart.with_installed(observed))
+    return order
+
+
+class _SettingsRollout(upgrading.Rollout):
+    """Restarts every member that lacks `charter`, including those that are added meanwhile."""
+
+    def __init__(self, charter: Charter, wait_s: float) -> None:
+        super().__init__(charter.name, wait_s, task="change of settings")
+        self._charter = charter
+        self._target = "the new settings"
+
+    def _observe(self) -> tuple[ObservedCluster, set[str]]:
+        observed = super()._observe()[0].aiming_at(self._charter)
+        return observed, observed.outdated
+
+    def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
+        # Otherwise the next start could lower a limit that stored data already needs.
+        from dynamo_ray.actors import placement, rolling_restart
+
+        folder = rolling_restart.folder_of(observed)
+        arguments = folder, self._charter
+        if not any([keep_charter(*arguments), *placement.do_on_each(keep_charter, *arguments)]):
+            raise DataDirectoryError(
+                f"the settings cannot be saved, because {folder / CHARTER_FILE} is on no Ray node;"
+                " run the command on the machine where the cluster was started"
+            )

@@ -1,0 +1,63 @@
+"""Tests that a change of settings in a real cluster outlasts Ray's restarts and a new start."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import dynamo_ray
+from dynamo_ray.actors import rolling_restart
+from dynamo_ray.client import session
+from dynamo_ray.cluster import reconfiguring, upgrading
+from tests.actors.test_redis_port import until
+from tests.server.load import Load
+from tests.server.loopback import run_for_real
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+PHOTO = b"x" * 5_000_000
+NEW = {"durability": "synced", "limits": {"value_bytes": len(PHOTO)}, "times": {"timeout_s": 15}}
+
+
+def change_in_two_attempts(cluster, monkeypatch):
+    restart = upgrading.Rollout._restart
+
+    def restart_only_one(self, *args):
+        if self._done:
+            with pytest.raises(dynamo_ray.UnavailableError, match="under way"):
+                cluster.change_settings(r=3)
+            raise KeyboardInterrupt
+        return restart(self, *args)
+
+    with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
+        broken.setattr(upgrading.Rollout, "_restart", restart_only_one)
+        cluster.change_settings(**NEW)
+    assert reconfiguring.current(cluster.name)[1] == ["c1", "c2", "n2", "n3"]
+    assert cluster.change_settings(**NEW).members == ("n2", "n3", "c1", "c2")
+
+
+def test_settings_change_under_load_and_stay(ray_here, tmp_path, monkeypatch):
+    monkeypatch.setattr(session, "REFRESH_S", 0.5)
+    monkeypatch.setattr(upgrading, "DETECT_S", 3.0)
+    options = {"nodes": 3, "partitions": 4, "data_dir": tmp_path / "data"}
+    with dynamo_ray.start("tuned", **options) as cluster:
+
+        async def story():
+            async with await dynamo_ray.connect_async("tuned", timeout_s=10) as client:
+                async with Load(client, 1) as load:
+                    await asyncio.to_thread(change_in_two_attempts, cluster, monkeypatch)
+                assert load.errors == []
+                await load.check(client)
+                await client.put("photo", PHOTO)
+
+        run_for_real(story())
+        cluster.restart(["n2"])  # Ray restarts the actor with its arguments
+        cluster.add_node()
+        until(lambda: len(rolling_restart.observe("tuned").charters) == 6)
+        assert {*rolling_restart.observe("tuned").charters.values()} == {cluster.charter}
+        backup = cluster.backup(tmp_path / "backups")
+    with dynamo_ray.start("tuned", **options) as cluster, cluster.connect() as client:
+        assert cluster.settings()["durability"] == "synced"
+        client.delete("photo")
+        cluster.restore(backup, overwrite=True)
+        assert client.get("photo").value == PHOTO

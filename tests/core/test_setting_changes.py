@@ -1,0 +1,96 @@
+"""Tests of the rules for changing settings, and of their table in the docs."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.core.setting_changes import (
+    FIXED,
+    ONLY_UP,
+    changed,
+    differences,
+    flat,
+    nested,
+    steps,
+    weakenings,
+)
+from dynamo_ray.core.settings import MIB, Settings, SettingsError
+
+OLD = Settings()
+PAGE = (Path(__file__).parents[2] / "docs/settings.md").read_text("utf-8")
+
+
+def verdict(name, value):
+    try:
+        return "force" if any(weakenings(OLD, changed(OLD, nested({name: value})))) else "yes"
+    except SettingsError:
+        return "no"
+
+
+@pytest.mark.parametrize("name", flat(OLD))
+def test_table_says_how_each_setting_can_change(name):
+    usual = flat(OLD)[name]
+    if name == "durability":
+        less, more = "memory", "synced"
+    else:
+        step = 1 if isinstance(usual, int) else 0.01
+        less, more = usual - step, usual + step
+    expected = {
+        ("yes", "yes"): "yes",
+        ("force", "yes"): "yes; down with `--force`",
+        ("yes", "force"): "yes; up with `--force`",
+        ("no", "yes"): f"only up: {ONLY_UP.get(name)}",
+        ("no", "no"): f"no: {FIXED.get(name)}",
+    }[verdict(name, less), verdict(name, more)]
+    assert re.findall(rf"^\| `{name}` \|.*\| (.*) \|$", PAGE, re.MULTILINE) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("limits.value_bytes", 16 * MIB, "yes"),
+        ("limits.value_bytes", 32 * MIB, "force"),
+        ("limits.value_bytes", 33 * MIB, "no"),
+        ("limits.batch_bytes", 33 * MIB, "no"),
+        ("limits.batch_keys", 999, "no"),
+        ("r", 4, "no"),
+        ("w", 2, "yes"),
+    ],
+)
+def test_bounds(name, value, expected):
+    assert verdict(name, value) == expected
+
+
+def test_lower_r_is_harmless_while_the_quorums_overlap():
+    assert not any(weakenings(Settings(r=3), OLD))
+
+
+def test_dependent_settings_rise_unless_they_are_given():
+    new = changed(OLD, {"limits": {"value_bytes": 5_000_000}, "times": {"timeout_s": 30}})
+    assert (new.limits.sibling_bytes, new.times.timeout_max_s) == (16 * MIB, 30)
+    new = changed(OLD, {"limits": {"value_bytes": 5_000_000, "sibling_bytes": 8 * MIB}})
+    assert [*differences(OLD, new)] == ["limits.value_bytes"]
+    assert changed(new, {"limits": {"value_bytes": 5_000_000}}) == new
+
+
+@pytest.mark.parametrize("timeout_s", [2, 19, 20, 600])
+@pytest.mark.parametrize("linger_s", [2, 7.3, 30])
+def test_no_message_outlives_the_wait_of_any_node(timeout_s, linger_s):
+    wanted = changed(OLD, {"times": {"timeout_s": timeout_s, "linger_s": linger_s}})
+    interrupted = [OLD, steps([OLD], wanted)[0]]
+    for first in ([OLD], interrupted):
+        running = first
+        for step in steps(first, wanted):
+            lifetime_s = step.times.timeout_max_s + 2 * step.times.linger_s
+            for other in running:
+                assert lifetime_s < other.times.message_s <= step.times.message_s
+            running = [step]
+        assert running == [wanted]
+
+
+def test_endless_restarts_are_refused():
+    with pytest.raises(SettingsError, match="stop the cluster"):
+        steps([OLD], changed(OLD, {"times": {"timeout_s": 1e9}}))

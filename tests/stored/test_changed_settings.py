@@ -1,0 +1,13 @@
+"""Tests that a CLUSTER.json with changed settings, and thus the key `revision`, stays readable."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dynamo_ray.cluster.directory import read_stored
+
+
+def test_changed_settings_and_their_revision_are_read() -> None:
+    stored = read_stored(Path(__file__).parent / "changed_settings")
+    assert stored and stored.charter.revision == 1
+    assert (stored.charter.settings.r, stored.charter.settings.limits.value_bytes) == (3, 5_000_000)
