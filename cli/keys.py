@@ -88,7 +88,7 @@ async def get(
     key: str | None = ONE_KEY,
     exact: bool = EXACT,
 ) -> None:
-    """Print the value of KEY, byte for byte; in a terminal, control characters are escaped.
+    """Print the value of KEY, byte for byte; in a terminal, as readable text.
 
     A shared set, dict or flag is printed as one line of JSON. If the key has several concurrent
     values, lists them on stderr and exits with code 6. With --prefix, prints one line per matching
@@ -140,7 +140,8 @@ def _list_values(key: str, siblings: list[shared.Shown]) -> NoReturn:
     distinct = {one.sibling.value: one for one in siblings}
     for position, (value, one) in enumerate(distinct.items()):
         label = f"shared {one.type_name} " if one.type_name else ""
-        render.log(f"  {position}  {render.size(len(value)):>9}  {label}{render.preview(one.text)}")
+        text = label + render.value_preview(one.text)
+        render.log(f"  {position}  {render.size(len(value)):>9}  {text}")
     message = f"{render.quoted(key)} has {len(distinct)} concurrent values; print them with --all"
     if shared.is_conflict(siblings):
         force = " --force" if any(one.is_shared for one in siblings) else ""

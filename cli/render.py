@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Self, TextIO
 
 from .escaping import escaped, json_text
+from .object_text import object_text
 
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -76,11 +77,15 @@ def show_parts(*parts: tuple[str, str]) -> None:
 
 
 def show_value(value: bytes) -> None:
-    """Print a stored value: byte for byte, except that a terminal gets it as escaped text."""
+    """Print a stored value: byte for byte, except that a terminal gets it as readable text."""
     if not sys.stdout.isatty():
         sys.stdout.flush()
         sys.stdout.buffer.write(value)
         sys.stdout.buffer.flush()
+        return
+    if text := object_text(value, shutil.get_terminal_size().columns):
+        print(escaped(text), flush=True)
+        log('note: decoded with the codec "objects"; redirect the output for the bytes', "dim")
         return
     text = escaped(value.decode(errors="backslashreplace"))
     print(text, end="" if text.endswith("\n") else "\n", flush=True)
@@ -185,6 +190,11 @@ def preview(value: bytes, width: int = 60) -> str:
     text = value[: width * 4].decode(errors="backslashreplace")
     line = "".join(c if c.isprintable() else " " for c in text)
     return line if len(line) <= width and len(value) <= width * 4 else line[: width - 1] + "…"
+
+
+def value_preview(value: bytes, width: int = 60) -> str:
+    """Return the beginning of a stored value as one readable line."""
+    return preview(object_text(value).encode() or value, width)
 
 
 def seconds_left(

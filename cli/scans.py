@@ -81,7 +81,7 @@ def _show(key: bytes, values: Sequence[bytes]) -> int:
         name = prefixes.printable(key)
         width = max(MIN_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
         for value in values:
-            render.show(f"{name}  {render.preview(value, width)}")
+            render.show(f"{name}  {render.value_preview(value, width)}")
         return 0
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))
