@@ -151,7 +151,7 @@ def test_start_by_program_is_refused_below_missing_mount(
     stopped_on(disk, "carts")
     monkeypatch.setattr(ray_selection, "is_chosen", lambda _: is_chosen)
     monkeypatch.setattr(
-        ray_selection, "ensure", lambda _: not is_chosen and pytest.fail("Ray was started")
+        ray_selection, "ensure", lambda *_: not is_chosen and pytest.fail("Ray was started")
     )
     monkeypatch.setattr(fleet, "member_names", lambda *_: running)
     monkeypatch.setattr(cluster, "_machines", lambda _: pytest.fail("a new cluster was created"))
