@@ -210,9 +210,9 @@ def _hints(kind: Any) -> dict[str, Any]:
 
 
 def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
-    validate = getattr(kind, "model_validate", None)
-    if validate is None or "by_name" not in inspect.signature(validate).parameters:
-        raise BadRequestError("a model as a codec needs pydantic 2.11 or later; upgrade pydantic")
+    # With 2.11.0, a model that was sent to a Ray task returns instances without any fields.
+    if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 12):
+        raise BadRequestError("a model as a codec needs pydantic 2.12 or later; upgrade pydantic")
     kind.model_rebuild()
     return records.Model(kind), {name: one.annotation for name, one in kind.model_fields.items()}
 
