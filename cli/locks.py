@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import shutil
 import signal
-import socket
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated
@@ -27,14 +24,8 @@ from .options import EMPTY, TIMEOUT, Target, key_bytes, option
 from .reach import connected
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.client.results import ExactFound, ExactWritten
-    from dynamo_ray.errors import ConditionFailedError
+    from dynamo_ray.client.locks import AsyncLock
 
-TRIES = 3
-RETRY_S = 0.5
-# Maximum time between SIGTERM and SIGKILL. It is also capped at a sixth of the lock's TTL.
-GRACE_S = 5.0
 FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -62,168 +53,53 @@ async def lock(
     exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the exit
     code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
+    from dynamo_ray.core.client.lock import Terms
+    from dynamo_ray.errors import LockBusyError, LockLostError
+
     if shutil.which(words[0]) is None:
         raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
+    name, code = render.quoted(key), 0
     async with connected(target) as (client, _):
-        lease = Lease(client, key, ttl, timeout)
+        exact = client.with_options(timeout_s=min(timeout, ttl / 3)).exact
+        held = exact.lock(key_bytes(key), ttl_s=ttl, wait_s=wait)
         try:
-            await lease.acquire(wait)
-            code = await _run(words, lease)
+            async with held:
+                code = await _run(words, held, name, Terms(ttl, wait).notice_s)
+        except LockBusyError as error:
+            raise CommandError(
+                Exit.NOT_MET,
+                f"the lock {name} {_held_by(error.holder)}; try again later, or use --wait "
+                "SECONDS to wait longer for it",
+            ) from None
+        except LockLostError:
+            raise CommandError(
+                Exit.DEGRADED,
+                f"the lock {name} was lost before the command exited (with code {code}), "
+                "so another process may have held it while the command was running; check "
+                "the command's results",
+            ) from None
         finally:
-            is_kept = await lease.release()
-    if not is_kept:
-        raise CommandError(
-            Exit.DEGRADED,
-            f"the lock {lease.name} was lost before the command exited (with code {code}), "
-            "so another process may have held it while the command was running; check "
-            "the command's results",
-        )
+            if problem := held.release_error:
+                render.log(f"cannot release the lock {name} ({problem}); it expires in {ttl:g} s")
     raise SystemExit(code)
 
 
-class Lease:
-    def __init__(self, client: AsyncClient, key: str, ttl_s: float, timeout_s: float) -> None:
-        self.name = render.quoted(key)
-        self.grace_s = min(GRACE_S, ttl_s / 6)
-        self._keys, self._key = client.exact, key_bytes(key)
-        self._ttl_s, self._timeout_s = ttl_s, min(timeout_s, ttl_s / 3)
-        # The random suffix distinguishes this holder from a later process with the same pid.
-        self._holder_id = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}".encode()
-        self._is_ours = False  # also True if an attempt to acquire the lock has an unknown outcome
-        self._may_renew = True
-        self._version = 0
-        self._until = 0.0
+async def _why_lost(held: AsyncLock) -> str:
+    """Wait until the lock is lost, and return the reason."""
+    from dynamo_ray.errors import LockLostError
 
-    @property
-    def left_s(self) -> float:
-        """The number of seconds for which the lock is still guaranteed to be ours."""
-        # This never overestimates: we count the TTL from before the request was sent, the owners
-        # from when they received it. Our timer also keeps running while the machine is suspended.
-        return self._until - _now()
-
-    async def acquire(self, wait_s: float) -> None:
-        """Acquire the lock, retrying for `wait_s` seconds. On failure, raise the last error."""
-        from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
-
-        deadline, unknown = _now() + wait_s, 0
+    try:
         while True:
-            problem: Exception
-            held = 0  # the version of another process's lock
-            try:
-                await self._hold(0, self._timeout_s)
-                return
-            except ConditionFailedError as error:
-                held = error.version
-                problem = CommandError(
-                    Exit.NOT_MET,
-                    f"the lock {self.name} {_held_by(error)}; try again later, or use --wait "
-                    "SECONDS to wait longer for it",
-                )
-            except DynamoError as error:
-                if not error.retryable:
-                    raise
-                problem = error
-            unknown += isinstance(problem, OperationTimeoutError)
-            is_unknown = isinstance(problem, OperationTimeoutError) and unknown < TRIES
-            left_s = deadline - _now()
-            if left_s <= 0 and not is_unknown:
-                raise problem
-            if held:
-                with suppress(DynamoError):  # the next attempt reports it
-                    await self._keys.wait(self._key, after=held, timeout_s=left_s)
-                    continue
-            await asyncio.sleep(RETRY_S)
-
-    async def keep_alive(self) -> str:
-        """Keep renewing the lock. Return an error message once it is lost or about to expire."""
-        from dynamo_ray.errors import ConditionFailedError, DynamoError
-
-        while True:
-            await asyncio.sleep(self._ttl_s / 3)
-            why = ""
-            while not why or self.left_s > self.grace_s:
-                try:
-                    max_s = max(self.left_s - self.grace_s, self.grace_s / 3)
-                    await self._hold(self._version, max_s)
-                    break
-                except ConditionFailedError as error:
-                    return f"it {_held_by(error)}"
-                except DynamoError as error:
-                    why = f"it could not be renewed: {error}"
-                await asyncio.sleep(self._ttl_s / 60)
-            else:
-                return why
-
-    async def release(self) -> bool:
-        """Release the lock. Return False if it had already been lost or was never acquired."""
-        from dynamo_ray.errors import ConditionFailedError, DynamoError
-
-        if not self._is_ours:
-            return False
-        problem: DynamoError | None = None
-        for _ in range(TRIES):
-            try:
-                await self._keys.delete(
-                    self._key, if_version=self._version, timeout_s=self._timeout_s
-                )
-                return True
-            except ConditionFailedError:
-                with suppress(DynamoError):
-                    found = await self._keys.get(self._key, timeout_s=self._timeout_s)
-                    if found.value != self._holder_id:
-                        return problem is not None  # an earlier attempt deleted the key
-                    self._version = found.version
-            except DynamoError as error:
-                problem = error
-        render.log(
-            f"cannot release the lock {self.name} ({problem}); it expires in {self._ttl_s:g} s"
-        )
-        return True
-
-    async def _hold(self, version: int, max_s: float) -> None:
-        from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
-
-        timeout_s = min(self._timeout_s, max_s)
-        while True:
-            sent_at = _now()
-            try:
-                written = await self._write(version, timeout_s)
-            except ConditionFailedError as error:
-                held: ConditionFailedError | ExactFound = error
-                if error.version and error.value is None:
-                    held = await self._keys.get(self._key, timeout_s=timeout_s)
-                if held.value != self._holder_id:
-                    self._is_ours = False
-                    raise
-                version = held.version  # an earlier attempt took effect, but its answer was lost
-            except (OperationTimeoutError, asyncio.CancelledError) as error:
-                self._is_ours |= getattr(error, "maybe_applied", True)
-                raise
-            else:
-                self._version, self._until = written.version, sent_at + self._ttl_s
-                self._is_ours = True
-                return
-
-    async def _write(self, version: int, timeout_s: float) -> ExactWritten:
-        """Take the lock if `version` is 0, and otherwise renew it."""
-        from dynamo_ray.errors import BadRequestError
-
-        if version and self._may_renew:
-            try:
-                return await self._keys.renew(
-                    self._key, self._ttl_s, if_version=version, timeout_s=timeout_s
-                )
-            except BadRequestError:  # some members run an earlier release
-                self._may_renew = False
-        return await self._keys.put(
-            self._key, self._holder_id, if_version=version, ttl_s=self._ttl_s, timeout_s=timeout_s
-        )
+            await held.wait_lost()
+            held.check()
+    except LockLostError as error:
+        return f"it {_held_by(error.holder)}" if error.holder else error.reason
 
 
-async def _run(argv: Sequence[str], lease: Lease) -> int:
-    """Run a command while renewing the lock, and return the command's exit code.
+async def _run(argv: Sequence[str], held: AsyncLock, name: str, grace_s: float) -> int:
+    """Run a command under the lock, and return the command's exit code.
 
-    If the lock is lost, kills the command and raises CommandError.
+    If the lock is lost, kills the command within `grace_s` and raises CommandError.
     """
     # On a terminal, the command stays in the foreground process group to get input and Ctrl-C.
     # Otherwise it gets its own group, so that its children can be terminated with it.
@@ -242,20 +118,16 @@ async def _run(argv: Sequence[str], lease: Lease) -> int:
         children.append(await _spawn(argv, has_group))
         for signum in early:
             send(signum)
-        exited, renewing = (
-            asyncio.create_task(children[0].wait()),
-            asyncio.create_task(lease.keep_alive()),
-        )
-        await asyncio.wait({exited, renewing}, return_when=asyncio.FIRST_COMPLETED)
+        exited, lost = asyncio.create_task(children[0].wait()), asyncio.create_task(_why_lost(held))
+        await asyncio.wait({exited, lost}, return_when=asyncio.FIRST_COMPLETED)
         if exited.done():
-            renewing.cancel()
+            lost.cancel()
             code = exited.result()
             return 128 - code if code < 0 else code  # as a shell reports a signal
-        message = f"the lock {lease.name} is lost: {renewing.exception() or renewing.result()}"
+        message = f"the lock {name} is lost: {lost.result()}"
         render.log(f"{message}; terminating the command", "red")
         send(signal.SIGTERM)
-        grace_s = min(lease.grace_s, max(lease.left_s, lease.grace_s / 3))
-        await asyncio.wait({exited}, timeout=grace_s)
+        await asyncio.wait({exited}, timeout=min(grace_s, max(held.left_s, grace_s / 3)))
         send(signal.SIGKILL)
         await exited
     raise CommandError(
@@ -291,12 +163,5 @@ def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator
             loop.remove_signal_handler(signum)
 
 
-def _held_by(error: ConditionFailedError) -> str:
-    if not error.version:
-        return "has expired, or was released by another process"
-    return f"is held by {render.preview(error.value) if error.value else 'another process'}"
-
-
-def _now() -> float:
-    """Return monotonic time in seconds, including time in suspend if the system supports that."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+def _held_by(holder: bytes) -> str:
+    return f"is held by {render.preview(holder) if holder else 'another process'}"

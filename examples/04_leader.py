@@ -1,20 +1,17 @@
-"""Leader election with a lease and a fencing token, built on an exact key.
+"""Leader election with a lock and its fencing token.
 
     python examples/04_leader.py
 
-A paused leader may not notice that its lease has expired. The version of the lease key only grows,
-so it serves as a fencing token: the protected resource rejects writes with an older version.
+A paused leader may not notice that it has lost the lock. Each holder gets a higher `lock.version`,
+so the protected resource can reject the writes of an earlier one.
 """
 
 from __future__ import annotations
 
 import tempfile
 import threading
-import time
 
 import dynamo_ray
-
-LEASE_S = 1.0
 
 
 class Schedule:
@@ -34,62 +31,27 @@ class Schedule:
             self.entries.append(entry)
 
 
-class Candidate:
-    """A participant in the leader election."""
-
-    def __init__(self, name: str, client: dynamo_ray.Client) -> None:
-        self.name = name.encode()
-        self.exact = client.exact
-        self.term = 0
-        self.until = 0.0
-
-    def stand(self) -> bool:
-        """Try to acquire or renew the leader lease, and return whether that succeeded."""
-        started = time.monotonic()  # before the call, so the lease expires locally first
-        lease = self.exact.get("leader")
-        if lease.value not in (None, self.name):
-            return False
-        try:
-            if lease.found:
-                written = self.exact.renew("leader", LEASE_S, if_version=lease.version)
-            else:
-                written = self.exact.put("leader", self.name, if_absent=True, ttl_s=LEASE_S)
-        except dynamo_ray.ConditionFailedError:
-            return False
-        self.term, self.until = written.version, started + LEASE_S
-        return True
-
-    def wait_for_vacancy(self) -> None:
-        """Block until the leader's lease has expired or been released."""
-        lease = self.exact.get("leader")
-        while lease.found:  # a renewal ends the wait too
-            lease = self.exact.wait("leader", after=lease.version)
-
-    @property
-    def leads(self) -> bool:
-        """True if this candidate's lease has not expired, according to its local time."""
-        return time.monotonic() < self.until
-
-
 def main() -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("leader", nodes=3, data_dir=folder) as cluster,
-        cluster.connect(timeout_s=10) as client,
+        cluster.connect(timeout_s=10) as ada,
+        cluster.connect(timeout_s=10) as bob,
     ):
         schedule = Schedule()
-        ada, bob = Candidate("ada", client), Candidate("bob", client)
-
-        print("ada leads    ", ada.stand(), "- and bob", bob.stand())
-        print("ada's lease  ", "is still valid" if ada.leads else "has already expired")
-        # Now ada is paused for longer than its lease, and does not notice it.
-        while not bob.stand():
-            bob.wait_for_vacancy()
-        schedule.add("by bob", bob.term)
         try:
-            schedule.add("by ada", ada.term)
-        except PermissionError as error:
-            print("ada is late  ", error)
+            with ada.exact.lock("leader", ttl_s=3) as first:
+                print("ada leads    ", first.is_held)
+                ada.close()  # as if ada were cut off: the lock is no longer renewed
+                with bob.exact.lock("leader") as second:  # waits until ada's lock has expired
+                    print("bob leads    ", second.is_held, "- and ada", first.is_held)
+                    schedule.add("by bob", second.version)
+                try:
+                    schedule.add("by ada", first.version)
+                except PermissionError as error:
+                    print("ada is late  ", error)
+        except dynamo_ray.LockLostError as error:
+            print("ada is told  ", error)
         print("the schedule ", schedule.entries)
 
 

@@ -44,7 +44,7 @@ class _BaseLock:
 
     @property
     def left_s(self) -> float:
-        """The seconds for which the lease lasts at least. After a loss, the time left to stop."""
+        """The seconds until the lease can expire. After failed renewals, the time left to stop."""
         return self._driver.left_s
 
     @property

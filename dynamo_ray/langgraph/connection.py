@@ -18,6 +18,8 @@ from typing import Any, TypeVar
 from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.lock_driver import LockDriver
+from dynamo_ray.client.locks import acquire_blocking, release_blocking
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import (
     BadRequestError,
@@ -80,17 +82,6 @@ class Connection(ABC):
     ) -> int | None:
         """Write the key if it has this version. Return the new version, or None on a conflict."""
         return await self._conditional("put", key, value, if_version=version, ttl_s=ttl_s)
-
-    async def renew_if(self, key: bytes, version: int, ttl_s: float) -> bool:
-        return await self._conditional("renew", key, ttl_s, if_version=version) is not None
-
-    async def try_to_renew(self, key: bytes, version: int, ttl_s: float) -> None:
-        """Renew a key in one attempt, and raise only errors that no later attempt would escape."""
-        try:
-            await self._call("renew", key, ttl_s, if_version=version)
-        except DynamoError as error:
-            if not error.retryable and not isinstance(error, ConditionFailedError):
-                raise
 
     async def delete_if(self, key: bytes, version: int) -> bool:
         return await self._conditional("delete", key, if_version=version) is not None
@@ -208,6 +199,14 @@ class Connection(ABC):
         """Return a lock to be used as `async with lock():`."""
 
     @abstractmethod
+    async def acquire(self, lock: LockDriver) -> None:
+        """Take a cluster-wide lock, and renew it in the background."""
+
+    @abstractmethod
+    async def release(self, lock: LockDriver) -> None:
+        """Free that lock, or end the wait for it."""
+
+    @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
@@ -256,6 +255,12 @@ class BlockingConnection(Connection):
 
         return hold
 
+    async def acquire(self, lock: LockDriver) -> None:
+        acquire_blocking(lock, self.client.exact)
+
+    async def release(self, lock: LockDriver) -> None:
+        release_blocking(lock, self.client.exact)
+
     async def sleep(self, seconds: float) -> None:
         threading.Event().wait(seconds)
 
@@ -301,6 +306,12 @@ class AsyncConnection(Connection):
     def new_lock(self) -> Lock:
         lock = asyncio.Lock()
         return lambda: lock
+
+    async def acquire(self, lock: LockDriver) -> None:
+        await lock.acquire(self.client.exact)
+
+    async def release(self, lock: LockDriver) -> None:
+        await lock.release(self.client.exact)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from types import FrameType
@@ -17,15 +17,16 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from dynamo_ray import runtime
+from dynamo_ray.client.lock_driver import LockDriver
 from dynamo_ray.core.add_ons.keys import TURN_MARK
-from dynamo_ray.errors import BadRequestError, DynamoError
+from dynamo_ray.core.client.lock import Terms
+from dynamo_ray.errors import BadRequestError, DynamoError, LockBusyError
 from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import end_epoch
+from dynamo_ray.langgraph.connection import RETRY_S
 from dynamo_ray.langgraph.errors import ThreadBusyError, TurnLostError
 from dynamo_ray.langgraph.thread import Attempts, Thread, random_name
 
-RENEWALS_PER_LIFETIME = 3
-LONGEST_WAIT_S = 5.0  # a waiter that was cancelled notices it after this time
 BUSY = "is held by another turn; try again later, or wait with saver.turn(thread_id, wait_s=...)"
 
 # LangGraph copies the caller's context to all its threads and tasks.
@@ -38,17 +39,17 @@ class Turn:
 
     def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
         self.token = TURN_MARK + random_name()
-        self._thread, self._ttl_s, self._wait_s = thread, ttl_s, wait_s
+        self._thread = thread
         self._connection, self._activity = thread.connection, Activity.of(thread)
-        self._deadline = float("-inf")  # the lease lasts at least until then
-        self._is_used = self._is_over = self._is_left = self._is_waiting = False
-        self._stop_renewing: Callable[[], object] = lambda: None
+        terms = Terms(ttl_s, wait_s, RETRY_S, is_fenced=True)
+        self._lock = LockDriver(thread.keys.turn, self.token.encode(), terms)
+        self._is_used = self._is_over = self._is_left = False
         self._generators: list[FrameType] = []  # those in which the `with` block lies
 
     @property
     def is_held(self) -> bool:
         """Whether the lease is known to be in force. This sends no request."""
-        return not self._is_over and runtime.monotonic() < self._deadline
+        return not self._is_over and self._lock.is_held
 
     def check(self) -> None:
         """Raise TurnLostError unless the lease is in force. Call it before an outside effect."""
@@ -86,8 +87,7 @@ class Turn:
             await runtime.shielded(beginning)
         except asyncio.CancelledError:
             self._is_over = True
-            # A waiter notices this late, but holds nothing for which the next run must wait.
-            self._activity.end_turn(self._finish(None if self._is_waiting else beginning))
+            self._activity.end_turn(self._finish(beginning))
             raise
         self._enter()
         return self
@@ -115,39 +115,17 @@ class Turn:
         _entered.set(tuple(turn for turn in _entered.get() if turn is not self))
 
     async def _begin(self) -> None:
-        version = await self._acquire()
-        self._stop_renewing = self._connection.repeat(
-            self._renew, self._ttl_s / RENEWALS_PER_LIFETIME
-        )
+        await self._acquire()
         try:
-            # An earlier release grants the lease, but cannot renew it.
-            await self._connection.try_to_renew(self._thread.keys.turn, version, self._ttl_s)
             await self._fence()
             self.check()
         except BaseException:
             await self._release()
             raise
 
-    async def _acquire(self) -> int:
-        """Take the lease, and return the version of its key."""
-        key, give_up = self._thread.keys.turn, runtime.monotonic() + self._wait_s
-        while not self._is_over:
-            asked = runtime.monotonic()
-            version = await self._connection.put_if(key, self.token.encode(), 0, self._ttl_s)
-            if version is None:
-                found = await self._connection.get(key)
-                if found.value != self.token.encode():
-                    left_s = give_up - runtime.monotonic()
-                    if found.found and left_s <= 0:
-                        break
-                    if found.found and not self._is_over:
-                        self._is_waiting = True
-                        await self._connection.wait(key, found.version, min(left_s, LONGEST_WAIT_S))
-                        self._is_waiting = False
-                    continue
-                version = found.version
-            self._deadline = asked + self._ttl_s
-            return version
+    async def _acquire(self) -> None:
+        with suppress(LockBusyError):
+            return await self._connection.acquire(self._lock)
         if current_turn(self._thread, {}) is not None:
             raise ThreadBusyError(
                 self._thread.id, "is held by an enclosing turn; remove the inner saver.turn"
@@ -166,18 +144,11 @@ class Turn:
                 state, lambda head: end_epoch(head)._replace(turn=self.token)
             )
 
-    async def _renew(self) -> None:
-        with suppress(DynamoError):  # the deadline then passes, unless a later renewal succeeds
-            key, asked = self._thread.keys.turn, runtime.monotonic()
-            found = await self._connection.get(key)
-            if found.value != self.token.encode():
-                self._deadline = float("-inf")
-            elif await self._connection.renew_if(key, found.version, self._ttl_s):
-                self._deadline = asked + self._ttl_s
-
     async def _finish(self, beginning: asyncio.Future[None] | None = None) -> None:
         try:
             if beginning is not None:
+                if not self._lock.is_held:  # end the wait for it
+                    await self._connection.arun(self._connection.release(self._lock))
                 await asyncio.wait([beginning])
             if self.is_held:
                 await self._activity.await_writes()
@@ -186,12 +157,10 @@ class Turn:
 
     async def _release(self) -> None:
         self._is_over = True
-        self._stop_renewing()
-        with suppress(DynamoError):  # the lease then expires
-            key = self._thread.keys.turn
-            while (found := await self._connection.get(key)).value == self.token.encode():
-                if await self._connection.delete_if(key, found.version):
-                    break
+        await self._connection.release(self._lock)
+        if self._lock.machine.release_error or not self._lock.machine.token:
+            return
+        with suppress(DynamoError):
             head = (await self._thread.read()).head
             if head.is_empty and head.turn == self.token:
                 await self._thread.finish_removal()

@@ -13,9 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from cli.locks import Lease
-from dynamo_ray.core.messages import encoding
-from dynamo_ray.core.messages.exact import Kind
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.server.loopback import Threaded
 
@@ -87,22 +84,6 @@ def test_waiting_lock_command_runs_after_release(
     written(began)
     second = begin("l-next", "--wait", "100", "--", "echo", "mine")
     assert second.communicate(timeout=200)[0] == "mine\n" and second.returncode == 0
-
-
-def test_lock_is_renewed_with_puts_while_members_lack_renewals(
-    carts: Threaded, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
-
-    async def renewed() -> bool:
-        async with await carts.cluster.connect() as client:
-            lease = Lease(client, "l-old", 60, 10)
-            await lease.acquire(0)
-            first = lease._version
-            await lease._hold(first, 10)
-            return lease._version > first and await lease.release()
-
-    assert carts.run(renewed())
 
 
 def test_the_command_is_ended_if_the_lock_is_lost(

@@ -271,23 +271,16 @@ def test_turn_in_a_synchronous_generator_covers_its_block_in_any_context(saver):
 
 
 def test_turn_with_a_blocking_client_is_renewed_and_covers_subgraphs(saver):
-    renewed = threading.Event()
-
-    async def note_renewal(name, args, send):
-        result = await send()
-        if name == "renew" and threading.current_thread().name == "dynamo_ray.langgraph":
-            renewed.set()
-        return result
+    exact, key = saver._connection.client.exact, saver._threads.named("t").keys.turn
 
     async def take_asynchronously():
         async with saver.turn("t"):
             return await graph.ainvoke({"log": []}, on())
 
     graph = chain(saver, chain(None, "a"))
-    intercept(saver, note_renewal)
     with saver.turn("t", ttl_s=3), ThreadPoolExecutor(1) as outside:
         assert graph.invoke({"log": []}, on()) == {"log": ["a"]}
-        assert renewed.wait(PATIENCE_S)
+        assert exact.wait(key, after=exact.get(key).version, timeout_s=PATIENCE_S).found
         with pytest.raises(ThreadBusyError):
             outside.submit(graph.invoke, {"log": []}, on()).result()
     assert asyncio.run(take_asynchronously()) == {"log": ["a", "a", "a"]}

@@ -35,13 +35,16 @@ def elsewhere(work):
     return asyncio.create_task(work, context=Context())
 
 
-def cut_off(saver, requests=("renew",)):
-    async def hook(name, args, send):
-        if name in requests:
-            raise UnavailableError(2, 1)
-        return await send()
+def cut_off(saver):
+    """Make the renewals of the saver's turns fail. Return a function that ends this."""
 
-    intercept(saver, hook)
+    async def refuse(*args, **options):
+        raise UnavailableError(2, 1)
+
+    exact = saver._connection.client.exact
+    exact.renew = refuse
+    saver._connection.acquire = lambda lock: lock.acquire(exact)
+    return lambda: delattr(exact, "renew")
 
 
 async def take(saver, **options):
@@ -127,6 +130,20 @@ def test_holder_that_cannot_renew_is_refused_even_if_nobody_took_over(in_virtual
             with pytest.raises(TurnLostError):
                 await step(saver, x=2)
         assert len(await contents(saver)) == 1
+
+    in_virtual_time(scenario)
+
+
+def test_turn_goes_on_if_its_lease_has_survived_an_outage(in_virtual_time):
+    async def scenario(saver):
+        heal = cut_off(saver)
+        async with saver.turn("t", ttl_s=1) as turn:
+            await saver._connection.client.exact.renew("langgraph/turn/t", 9)  # as by a restart
+            await asyncio.sleep(2)
+            assert not turn.is_held
+            heal()
+            await asyncio.sleep(0.1)
+            await step(saver, x=1)
 
     in_virtual_time(scenario)
 
@@ -217,12 +234,13 @@ def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is
     in_virtual_time(scenario)
 
 
-def test_turn_is_refused_while_the_cluster_cannot_renew_it(in_virtual_time, monkeypatch):
+def test_turn_is_kept_while_members_lack_renewals(in_virtual_time, monkeypatch):
     monkeypatch.setattr("dynamo_ray.server.node.FIRST_REVISION", Level.REDIS * REVISIONS)
 
     async def scenario(saver):
-        with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
-            await take(saver)
+        async with saver.turn("t", ttl_s=1) as turn:
+            await asyncio.sleep(3)
+            turn.check()
         assert await stored_keys(saver) == []
 
     in_virtual_time(scenario)

@@ -172,9 +172,9 @@ class LockMachine:
         if self.phase is Phase.ACQUIRING:
             self._rival_version, self.rival = version, value
             self.error, self._failures = None, 0
-        elif self.token and not self._may_have_deleted:
+        elif self.phase is Phase.HOLDING or (now < self.expires_at and not self._may_have_deleted):
             self._loss = self._loss or (Loss.TAKEN if version else Loss.REMOVED)
-            self.rival, self.expires_at = value, -math.inf
+            self.rival = value
 
     def on_failed(self, fault: Fault, error: Exception | None, now: float) -> None:
         if fault is Fault.UNSUPPORTED and self._action is Action.RENEW:
@@ -203,7 +203,8 @@ class LockMachine:
     def _should_retry(self, fault: Fault, now: float) -> bool:
         if fault not in (Fault.NOT_APPLIED, Fault.UNKNOWN):
             return False
-        if now < self._failing_since + self.terms.retry_s:
+        is_undoing = self.phase is Phase.RELEASING and not self.token
+        if not is_undoing and now < self._failing_since + self.terms.retry_s:
             return True
         if self.phase is Phase.ACQUIRING and now < self._give_up_at:
             return True
