@@ -45,7 +45,7 @@ async def lock(
     wait: float = option(
         "How long to wait if another process holds the lock.", default=0, metavar="SECONDS", min=0
     ),
-    timeout: float = TIMEOUT,
+    timeout: float | None = TIMEOUT,
 ) -> None:
     """Run a command under a lock, as in `dynamo-ray lock nightly -- ./report`.
 
@@ -60,7 +60,7 @@ async def lock(
         raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
     name, code = render.quoted(key), 0
     async with connected(target) as (client, _):
-        exact = client.with_options(timeout_s=min(timeout, ttl / 3)).exact
+        exact = client.with_options(timeout_s=min(timeout or client.timeout_s, ttl / 3)).exact
         held = exact.lock(key_bytes(key), ttl_s=ttl, wait_s=wait)
         try:
             async with held:

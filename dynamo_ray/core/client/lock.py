@@ -2,7 +2,7 @@
 
 The machine asks for one request at a time. Every write is conditional, either on the key's absence
 or on a version that was seen with this holder's value, so it cannot touch another's lock. The lease
-is counted from before the request that was confirmed last.
+is counted from before the request that was confirmed last (rule lock-ends-first).
 """
 
 from __future__ import annotations
