@@ -199,7 +199,7 @@ class History:
         """
         if self.lost and recovers:
             # A write that counted as lost may still have been in flight to this node.
-            dots, clocks = self._dots_of(key), [decode(state).clock]
+            dots, clocks = self._dots_of(key), self._accounted_for(key, [state])
             self.lost -= {
                 number for number in self.lost if _covers_any(clocks, dots.get(number, []))
             }
@@ -251,8 +251,8 @@ class History:
         """
         before, after = [decode(states[0]).clock], _clock(states[1])
         copies = [states[1], *at_others]
-        owners, all_copies = list(map(_clock, at_owners)), list(map(_clock, copies))
-        # If no copy is left, the versions that were garbage-collected earlier count as lost too.
+        owners, all_copies = self._accounted_for(key, at_owners), self._accounted_for(key, copies)
+        # If no copy is left, the writes that were pruned from the clock earlier are gone too.
         if copies.count(None) == len(copies):
             before += [decode(one.before).clock for one in self.reaped.get(key, ())]
         has_forgotten = False
@@ -267,6 +267,19 @@ class History:
                 self.lost.add(number)
         return has_forgotten
 
+    def _accounted_for(self, key: bytes, states: Iterable[bytes | None]) -> list[Clock]:
+        """Return clocks that cover the writes of `key` that are not lost while `states` exist.
+
+        A write that was removed with its deleted key needs no copy. A write that was pruned from
+        the clock lasts as long as the versions that replaced it.
+        """
+        clocks = list(map(_clock, states))
+        for one in reversed(self.reaped.get(key, ())):
+            left = decode(one.after).versions if one.after else ()
+            if all(_covers_any(clocks, [version.dot]) for version in left):
+                clocks.append(_clock(one.before))
+        return clocks
+
     def on_zombie_ack(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
         """Record an acknowledged write as lost if only nodes that were replaced hold it.
 
@@ -274,7 +287,7 @@ class History:
         replaced. `states` are the key's states on the nodes that were not replaced.
         """
         dots = self._dots_of(write.key).get(write.number, [])
-        if write.w == 1 and not _covers_any(list(map(_clock, states)), dots):
+        if write.w == 1 and not _covers_any(self._accounted_for(write.key, states), dots):
             self.forgotten.setdefault(write.number, []).append(at)
             self.unowned.setdefault(write.number, at)
             self.lost.add(write.number)

@@ -291,6 +291,35 @@ def test_write_may_not_be_lost_once_it_is_logged_again(sound: History) -> None:
     assert "nothing_lost" in complaints(changed)
 
 
+def only_version(*writers: int) -> bytes:
+    """Return a state whose clock has one write of each writer, and whose version is the last's."""
+    dots = [Dot(bytes([one]) * 30, 1) for one in writers]
+    version = Version(dots[-1], Kind.VALUE, 0, 0, bytes(16), b"")
+    return encode(State(Clock(dict(dots)), (version,)))
+
+
+@pytest.mark.parametrize(
+    "collected, destroyed, left, lost",
+    [
+        ([], [1], [2], {1}),
+        ([([1, 2], [2])], [1], [2], set()),
+        ([([1, 2], [2]), ([2, 3], [3])], [1], [3], set()),
+        ([([1, 2], [2])], [1], [3], {1}),
+        ([([1, 2], [2])], [2], [], {1, 2}),
+        ([([1, 2], [2]), ([2], [])], [1], [], set()),
+        ([([1, 2], [])], [3], [], {3}),
+    ],
+)
+def test_collected_write_is_lost_only_with_its_successor(collected, destroyed, left, lost) -> None:
+    def state(writers):
+        return only_version(*writers) if writers else None
+
+    history = History(by_dot={(b"k", Dot(bytes([one]) * 30, 1)): one for one in (1, 2, 3)})
+    history.reaped[b"k"] = [ReapEvent(0, "n1", state(a), state(b), 0) for a, b in collected]
+    history.on_lost_writes(b"k", 1, (state(destroyed), None), [state(left)], [state(left)])
+    assert history.lost == set(history.unowned) == lost
+
+
 @pytest.mark.parametrize("at_read, is_due", [(False, True), (True, False)])
 def test_read_may_miss_only_writes_that_were_lost_before_it(
     sound: History, at_read: bool, is_due: bool
