@@ -14,7 +14,7 @@ DIGEST_BYTES = 16
 
 
 class ViewReplies:
-    """Encodes each view once, and sends it only to clients that lack it."""
+    """Sends the view only to clients that lack it, and caches the rows of one view."""
 
     def __init__(self, charter: Charter) -> None:
         self._charter_json = json.dumps(charter.to_dict())

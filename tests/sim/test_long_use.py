@@ -14,14 +14,16 @@ from dynamo_ray.core.node import trend
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.server.coordinator import CoordinatorServer
-from tests.sim.long_use import LIVE_KEYS, Day, Routine, live_through
+from tests.sim.long_use import COORDINATORS, LIVE_KEYS, NODES, Day, Routine, live_through
 
 WEEK = Routine(days=7, day_s=86_400, rounds=600, misses=5_000, tick_s=10.0)
 SHORT_WEEK = Routine(days=6, day_s=720, rounds=10, misses=200, tick_s=3.0)
-# Caches that take longer than a run to fill, with their limits in items of the census.
+# Caches that may fill at any time in a run, with their limits in items of the census.
 LIMITS = {
     "Trend._seen": 3 * (trend.DAY_S / trend.SAMPLE_INTERVAL_S + 1),
     "Proposer._prepared": 5 * proposer.MAX_PREPARED,
+    # One view, from the first time that a client asks this member for it. Two would not fit.
+    "ViewReplies._rows": 16 * len(NODES + COORDINATORS),
 }
 
 
