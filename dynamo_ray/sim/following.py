@@ -74,7 +74,7 @@ class FollowingRun(Run):
     def calm(self) -> None:
         """Bring all machines back, wait until the cluster has followed, and recover as usual."""
         self._is_calm = True
-        lost_before = self.lost_writes()  # a replaced node may deliver some when it returns
+        lost_before = self.lost_writes()  # some may still be in flight from a replaced node
         self.ray.heal()
         self.ray.draining.clear()
         for machine in sorted(self.ray.off):

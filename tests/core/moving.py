@@ -177,6 +177,7 @@ class World:
             return self._send(at, effect)
         if isinstance(effect, ExchangeViews):
             self.tell(at, effect.node)
+            self.nodes[at].contact.on_exchanged(effect.node)
         elif isinstance(effect, Wake):
             self._wakes.append((self.now_ms + effect.after_ms, at))
         elif isinstance(effect, Publish):

@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.epochs import ANY_EPOCH
+from dynamo_ray.core.messages.epochs import ANY_EPOCH, ExchangeViews
 from dynamo_ray.core.messages.messages import (
     Code,
     Fetch,
@@ -334,6 +335,8 @@ def test_hint_is_delivered_again_until_its_owner_has_stored_it() -> None:
     held = at.replica.maps[FOREIGN][b"k"]
     home = SendToPeer(B, Merge([b"k"], [FOREIGN], [held], durable=True), ANY_EPOCH)
     assert at.on_tick(WALL, WALL, frozenset({B})) == []
+    assert at.on_tick(WALL, WALL, frozenset()) == [ExchangeViews(B)]
+    at.on_peer_view(B, View())
     assert at.on_tick(WALL, WALL, frozenset()) == [home]
     for end in (Refused(Code.NOT_READY), None):
         assert at.on_peer(B, home.message, end) == []

@@ -15,7 +15,9 @@ from dynamo_ray.core.membership.following import Publish, _Round
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.following import FollowingRun, run_following
+from dynamo_ray.sim.history import OK, Write
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.ray import REPLACE_AFTER_S
 
@@ -124,6 +126,38 @@ def test_leaders_machine_is_cut_off_replaced_without_a_spare_and_returns():
         run.after(1, lambda: run.ray.split(["m1"]))
         follow_under_load(run)
         assert replaced(run) == ["n1"]
+
+
+def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> None:
+    worker = Worker(run.cluster, f"writer{number}")
+    one = Write(number, worker.name, key, value, None, bytes([number]) * 16, 0, 3, False, 0)
+    worker.start(worker.put([one]))
+    assert run.cluster.run(5, lambda: one.outcome == OK)
+
+
+@pytest.mark.parametrize("is_noticed", [True])
+def test_replaced_node_returns_with_a_hint_for_a_collected_key(is_noticed, monkeypatch):
+    with started(grace_s=0.05, purge_s=0.05, timeout_ms=300, timeout_max_s=0.3) as run:
+        cluster, old = run.cluster, run.cluster.node("n4")
+        key = next(one for one in map(b"%d".__mod__, range(99)) if "n4" not in cluster.owners(one))
+        run.ray.power_off("m3")
+        write(run, 1, key, b"old")
+        heal = run.ray.split(["m4"])
+        run.ray.power_on("m3")
+        run.ray.add("")
+        assert cluster.run(30, run.has_followed) and replaced(run) == ["n4"]
+        write(run, 2, key, None)
+
+        def holders() -> list[str]:
+            return [node.name for node in cluster.nodes if key in node.kept]
+
+        assert cluster.run(30, lambda: holders() == ["n4"]) and old.replica.hints.of(key)
+        if not is_noticed:  # as if the process had been suspended until it has reconnected
+            monkeypatch.setattr(old.last, "_unreachable", frozenset)
+            old.node.contact.interrupted.clear()
+        heal()
+        assert cluster.run(30, lambda: not old.up)
+        assert holders() == ["n4"] and not run.lost_writes()
 
 
 def test_draining_machine_is_emptied_and_not_replaced():

@@ -70,6 +70,7 @@ from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.unlogged import LogBacklog
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.repair.compare import answer_comparison, is_valid_comparison
+from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.forget import confirm, reap
 from dynamo_ray.core.repair.handover import Handover, Publish
 from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
@@ -167,6 +168,7 @@ class Node:
         self._unlogged = LogBacklog()
         self._ring = ring
         self._is_removed = False
+        self.contact = Contact(self.replica.node)
         self._is_quiet = True  # no request for data since the last tick
         self.was_quiet = True
         """Whether the node received no reads or writes between the last two ticks."""
@@ -187,6 +189,7 @@ class Node:
     def on_placement(self, placement: Placement) -> None:
         before, self._ring = self._ring, placement.ring
         self._is_removed = self.replica.node in placement.view.ends
+        self.contact.on_view(placement.view)
         self.replica.on_placement(placement)
         self.handover.on_placement(placement)
         self.receiver.on_placement(placement)
@@ -381,8 +384,9 @@ class Node:
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
         self._now_ms, self._wall_ms = now_ms, wall_ms
-        skip = unreachable | self.admission.paused_peers(now_ms)
-        effects: list[Any] = [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
+        effects: list[Any] = self.contact.on_tick(self.replica.hints.owners(), unreachable)
+        skip = unreachable | self.contact.interrupted | self.admission.paused_peers(now_ms)
+        effects += [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
         if self.replica.lives.begun:
             effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
@@ -420,6 +424,7 @@ class Node:
         return self._perform(self.exact.on_failed(cut_back)) if self.exact is not None else []
 
     def on_peer_view(self, node: bytes, view: View) -> None:
+        self.contact.on_exchanged(node)
         self.handover.on_peer_view(node, view)
 
     def on_published(self, is_durable: bool) -> list[Out]:

@@ -1,0 +1,40 @@
+"""Holds back hinted handoff after a loss of contact, until this node knows it is still a member.
+
+Tombstones are removed without asking a node that was replaced or removed. If such a node returned
+and delivered its hints, deleted values would come back (rule joint-removal).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.messages.epochs import ExchangeViews
+
+
+class Contact:
+    def __init__(self, me: bytes) -> None:
+        self._me = me
+        self._is_member = True
+        self.interrupted: set[bytes] = set()
+        """The nodes that get no hints, because they may have ended this node's membership."""
+
+    def on_view(self, view: View) -> None:
+        self._is_member = self._me not in view.ends
+        self.interrupted.difference_update(view.ends)
+
+    def on_interrupted(self, nodes: Iterable[bytes]) -> None:
+        self.interrupted.update(nodes)
+
+    def on_exchanged(self, node: bytes) -> None:
+        """Record that this node has learned everything in the view of `node`."""
+        if self._is_member:
+            self.interrupted.discard(node)
+
+    def on_tick(
+        self, owners: Iterable[bytes], unreachable: frozenset[bytes]
+    ) -> list[ExchangeViews]:
+        """Return the exchanges of views that the hints for `owners` wait for."""
+        self.on_interrupted(unreachable)
+        due = (one for one in owners if one in self.interrupted and one not in unreachable)
+        return list(map(ExchangeViews, due)) if self._is_member else []
