@@ -301,3 +301,10 @@ def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.Monkey
     for left in (0, 768, 192):
         bar.moved(left, 0)
     assert [line.split()[1] for line in lines] == ["0%", "75%"]
+
+
+def test_only_a_node_without_weight_is_called_drained(
+    dr: Command, carts: Threaded, fake: FakeCluster
+) -> None:
+    assert "n2 is drained" in dr("node", "drain", "n2", "--yes").err
+    assert "drain" not in dr("node", "drain", "n2", "--weight", "2", "--yes").err

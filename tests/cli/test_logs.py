@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import re
 from pathlib import Path
 
 import pytest
 
+from dynamo_ray import Cluster
 from dynamo_ray.actors.member_logs import MAX_BYTES, MAX_PROCESSES, read, record
 from dynamo_ray.profiles import Profile, save_profile
 from tests.cli.conftest import Command
@@ -65,3 +68,17 @@ def test_machines_are_merged_and_a_silent_one_is_reported(
     done = dr("logs", "c1", "-c", "carts", "--json")
     assert [one["text"] for one in done.json["processes"]] == ["before", "after the move"]
     assert done.code == 9 and "1 of Ray's nodes" in done.err
+
+
+@pytest.mark.ray
+def test_warning_of_a_real_member_is_shown_with_its_time(
+    dr: Command, real_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import ray
+
+    from dynamo_ray.actors import attaching, fleet
+
+    call = fleet.find("real", "node", "n2").__ray_call__
+    ray.get(call.remote(lambda _: logging.getLogger("dynamo_ray").warning("a drill")), timeout=60)
+    monkeypatch.setenv("RAY_ADDRESS", attaching.ray_address())
+    assert re.search(rb"\d:\d\d\S* WARNING a drill", dr("logs", "n2", "-c", "real").out)

@@ -191,3 +191,15 @@ def test_status_counts_neither_deleted_nor_expired_keys(dr: Command, fragile: Th
     shown = [row for row in rows if row[0].startswith("n")]
     assert sum(int(row[head.index("KEYS")]) for row in shown) == 6
     assert sum(int(row[head.index("EXACT") + 1]) for row in shown) == 6  # BYTES has a unit
+
+
+def test_missing_c_extension_is_reported_once_unless_it_is_switched_off(
+    dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from dynamo_ray import native
+
+    monkeypatch.setattr(native, "found", lambda library=native.module(): (library, "install gcc"))
+    for switch, count in (("1", 1), ("0", 0)):
+        monkeypatch.setenv(native.ENVIRONMENT, switch)
+        for command in ("status", "version"):
+            assert dr(command).out.count(b"times the CPU time: install gcc") == count

@@ -57,6 +57,8 @@ class Machines:
         # The exit code is non-zero for an unhealthy cluster, but only the output matters here.
         output = self.hosts[host].run("dynamo-ray status -c carts --json || true")
         found: dict[str, Any] = json.loads(output)
+        if "error" in found:
+            raise ValueError(found["message"])
         return found
 
     def addresses_of_pool(self) -> list[str]:
