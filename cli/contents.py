@@ -20,6 +20,7 @@ async def read_value(argument: str | None, file: Path | None, client: AsyncClien
     Raises CommandError if the value exceeds the cluster's size limit.
     """
     from dynamo_ray.client.bulk_write import in_daemon_thread
+    from dynamo_ray.core.setting_changes import how_to_allow
 
     limit = client.session.settings.limits.value_bytes
     if argument is not None and argument != STANDARD_INPUT:
@@ -29,10 +30,11 @@ async def read_value(argument: str | None, file: Path | None, client: AsyncClien
         # In a thread, because a pipe may block before its first byte, and Ctrl-C must still work.
         value = await in_daemon_thread(lambda: _first_bytes(file, limit + 1))
     if len(value) > limit:
+        size = file.stat().st_size if file else 0 if argument == STANDARD_INPUT else len(value)
         raise CommandError(
             Exit.FAILED,
-            f"the value exceeds the cluster's limit of {limit:,} bytes; store it elsewhere and "
-            "put a reference to it instead",
+            f"the value exceeds the cluster's limit of {limit:,} bytes; "
+            + how_to_allow("value_bytes", size),
         )
     return value
 

@@ -216,7 +216,7 @@ def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
     waiting = sum(sum(node.hints.values()) for node in known.nodes)
     if waiting:
         remarks.append(f"{waiting:,} hints wait to be handed to their owners")
-    remarks += _advice(known.nodes)
+    remarks += _advice(known)
     lanes = [(node.name, node.lane) for node in known.nodes]
     lanes += [(one["name"], one.get("lane", "")) for one in known.coordinators]
     if slow := [name for name, lane in lanes if lane == "Python"]:
@@ -230,13 +230,14 @@ def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
     return remarks + _versions(known) + _encryption(known)
 
 
-def _advice(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+def _advice(known: Status) -> Iterator[str]:
+    members = [(node.name, node.advice) for node in known.nodes]
+    members += [(one["name"], one.get("advice", [])) for one in known.coordinators]
     reporters: dict[str, list[str]] = {}
-    for node in nodes:
-        for warning in node.advice:
-            named = warning.startswith(f"{node.name}: ")
-            text = warning.removeprefix(f"{node.name}: ")
-            reporters.setdefault(text, []).extend([node.name] * named)
+    for name, advice in members:
+        for warning in advice:
+            text = warning.removeprefix(f"{name}: ")
+            reporters.setdefault(text, []).extend([name] * (text != warning))
     for text, names in reporters.items():
         yield f"{', '.join(names)}: {text}" if names else text
 

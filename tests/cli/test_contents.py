@@ -48,3 +48,8 @@ def test_value_exactly_at_size_limit_is_accepted(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"x" * 100)))
     assert asyncio.run(read_value("-", None, CLIENT)) == b"x" * 100
     assert asyncio.run(read_value("x" * 100, None, CLIENT)) == b"x" * 100
+
+
+def test_large_file_is_refused_with_the_setting_that_allows_it(dr, carts, tmp_path) -> None:
+    (tmp_path / "photo").write_bytes(bytes(5_000_000))
+    assert "limits.value_bytes=5MiB" in dr("put", "photo", "-f", str(tmp_path / "photo")).err

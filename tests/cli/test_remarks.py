@@ -165,3 +165,9 @@ def test_status_has_a_short_repr_and_a_table_for_notebooks() -> None:
         ["n2", "down"],
         ["c0", "up", "h:1"],
     ]
+
+
+def test_status_has_the_advice_of_coordinators() -> None:
+    pool = [{"name": "c1", "advice": ["c1: renew it", "restart"]}]
+    known = Status("c", "00", 1, 1, 1, 8, "written", [node_with(1, advice=["n1: renew it"])], pool)
+    assert [*status._advice(known)] == ["n1, c1: renew it", "restart"]
