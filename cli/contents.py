@@ -30,7 +30,9 @@ async def read_value(argument: str | None, file: Path | None, client: AsyncClien
         # In a thread, because a pipe may block before its first byte, and Ctrl-C must still work.
         value = await in_daemon_thread(lambda: _first_bytes(file, limit + 1))
     if len(value) > limit:
-        size = file.stat().st_size if file else 0 if argument == STANDARD_INPUT else len(value)
+        size = 0 if argument == STANDARD_INPUT else len(value)  # a pipe's size is unknown
+        if file:
+            size = (await in_daemon_thread(file.stat)).st_size
         raise CommandError(
             Exit.FAILED,
             f"the value exceeds the cluster's limit of {limit:,} bytes; "
