@@ -497,6 +497,7 @@ class NodeServer(Member):
             self.node.on_peer_view(node, view)
 
     def _on_up(self, node: bytes) -> None:
+        self.node.contact.on_interrupted([node])  # no tick may have seen it as unreachable
         super()._on_up(node)
         self.on_suspicion(frozenset())
 

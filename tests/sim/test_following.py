@@ -135,7 +135,7 @@ def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> No
     assert run.cluster.run(5, lambda: one.outcome == OK)
 
 
-@pytest.mark.parametrize("is_noticed", [True])
+@pytest.mark.parametrize("is_noticed", [True, False])
 def test_replaced_node_returns_with_a_hint_for_a_collected_key(is_noticed, monkeypatch):
     with started(grace_s=0.05, purge_s=0.05, timeout_ms=300, timeout_max_s=0.3) as run:
         cluster, old = run.cluster, run.cluster.node("n4")
