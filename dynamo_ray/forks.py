@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from dynamo_ray import ray_internals
+
 T = TypeVar("T")
 FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC
 RAY_THREAD = "worker.io"  # every driver and worker of Ray has a thread of this name
@@ -56,8 +58,8 @@ def has_inherited_ray() -> bool:
 
     This needs no hook, so it also notices a fork before the import of this module.
     """
-    worker = getattr(sys.modules.get("ray._private.worker"), "global_worker", None)
-    return worker is not None and worker.connected and _is_inherited(worker, os.getpid())
+    worker = ray_internals.connected_worker()
+    return worker is not None and _is_inherited(worker, os.getpid())
 
 
 @lru_cache(maxsize=1)
@@ -85,9 +87,8 @@ def _name_of(thread: Path) -> str:
 def _is_log_of_another(worker: Any, pid: int) -> bool:
     """Return whether Ray has named its log after another process, which it does on any system."""
     try:
-        folder, id_ = Path(worker.node.get_logs_dir_path()), worker.worker_id.hex()
-        pids = {log.name.rpartition("_")[2].partition(".")[0] for log in folder.glob(f"*-{id_}_*")}
-    except (OSError, AttributeError):  # Ray is connecting or disconnecting
+        pids = ray_internals.pids_in_log_names(worker)
+    except OSError:
         return False
     return bool(pids) and str(pid) not in pids
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import warnings
 from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any, TypedDict
@@ -53,6 +54,7 @@ _defaults: dict[str, Any] = {}
 def keep_quiet() -> None:
     """Hide Ray's messages and the output of workers in a process that is not a user's program."""
     _defaults.update(QUIET)
+    warnings.filterwarnings("ignore", category=FutureWarning, module=r"ray\.")
 
 
 def with_defaults(options: Mapping[str, Any]) -> dict[str, Any]:

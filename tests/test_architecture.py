@@ -55,7 +55,7 @@ LAYERS |= {
     "lazily": set(),
     "moved": set(),
     "ray_options": set(),
-    "ray_internals": set(),
+    "ray_internals": {"errors"},
     "codecs": BASE,
     "resolvers": BASE,
     "profiles": BASE,
@@ -82,7 +82,8 @@ LAYERS |= {
 }
 for layer in ("actors", "cluster", "cli"):
     LAYERS[layer] |= {"ray_options"}
-LAYERS["actors"] |= {"ray_internals"}
+for layer in ("actors", "client", "server", "forks"):
+    LAYERS[layer] |= {"ray_internals"}
 
 # Third-party package -> the layers that may import it. Unlisted packages are forbidden.
 EXTERNAL: dict[str, set[str]] = {
@@ -123,6 +124,11 @@ NOT_SIMULATED = {
     "dynamo_ray/wire/peers.py",  # imports Random only as a type
     "dynamo_ray/wire/certificates.py",  # formats dates
 }
+
+PRIVATE_RAY = re.compile(
+    r"(^|import |from )ray(_data)?(\.\w+)*\.(_[a-z]|(core|experimental|scripts|state|worker)\b)"
+    r"|\.(core_worker|global_worker|_actor_id|_remote|_ray_\w+)$|(^|context)\.worker$"
+)
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}
 UNPICKLING_CALLS = {"eval", "exec", "yaml.load", "yaml.unsafe_load", "yaml.full_load"}
@@ -236,6 +242,16 @@ def third_parties(module: Module) -> Complaints:
             yield line, f"{module.part} may not import {first}"
 
 
+def private_ray_is_in_one_module(module: Module) -> Complaints:
+    if not module.is_product or module.part in {"ray_internals", "sim"}:  # sim has a model of Ray
+        return
+    names = [(node.lineno, _dotted(node)) for node in module.nodes(ast.Attribute)]
+    texts = [(node.lineno, str(node.value)) for node in module.nodes(ast.Constant)]
+    for line, name in (*module.imports, *names, *texts):
+        if PRIVATE_RAY.search(name):
+            yield line, f"{name} is private to Ray: use it in ray_internals.py, with a fallback"
+
+
 def core_is_pure(module: Module) -> Complaints:
     if module.part.split(".")[0] != "core":
         return
@@ -324,6 +340,7 @@ def no_todo_comment_is_left(module: Module) -> Complaints:
 RULES: list[Rule] = [
     layers,
     third_parties,
+    private_ray_is_in_one_module,
     core_is_pure,
     repeatable,
     nothing_is_unpickled,
@@ -447,6 +464,11 @@ BREAKS = [
     (third_parties, "dynamo_ray/cluster/lifecycle.py", "import ray"),
     (third_parties, CLI, "def f():\n    from ray.exceptions import RayError"),
     (third_parties, "dynamo_ray/client/async_client.py", "import numpy as np"),
+    (private_ray_is_in_one_module, CLI, "from ray._private import state"),
+    (private_ray_is_in_one_module, CLI, "from ray.experimental import internal_kv"),
+    (private_ray_is_in_one_module, CLI, "ray.data._internal.util.f()"),
+    (private_ray_is_in_one_module, CLI, "sys.modules.get('ray._raylet')"),
+    (private_ray_is_in_one_module, CLI, "ray.get_runtime_context().worker"),
     (core_is_pure, CORE, "import time"),
     (core_is_pure, CORE, "from random import Random"),
     (core_is_pure, CORE, "async def f(): ..."),
@@ -469,6 +491,7 @@ BREAKS = [
 ]
 
 KEEPS = [
+    (private_ray_is_in_one_module, CLI, "ray.__version__, dynamo_ray.core, ray.util.f()"),
     (layers, CORE, "from . import claim\nfrom dynamo_ray.core.membership.claim import Path"),
     (layers, "dynamo_ray/actors/node.py", "from dynamo_ray import server\nfrom .. import wire"),
     (layers, CLI, "import dynamo_ray\nfrom . import render\nfrom dynamo_ray.sim import run"),

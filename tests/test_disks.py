@@ -33,7 +33,7 @@ class Hosts:
             (self.root / host).mkdir(parents=True)
         fakes = {
             "_alive": lambda: nodes,
-            "_draining": set,
+            "draining_nodes": set,
             "_is_reachable": lambda _: True,
             "_task": self._task,
             "replies": lambda calls, _: calls,

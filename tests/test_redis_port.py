@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -58,9 +59,9 @@ def store(monkeypatch, tmp_path) -> dict:
     kept: dict = {}
     fake = SimpleNamespace(
         _internal_kv_get=lambda key, namespace: kept.get(key),
-        _internal_kv_put=lambda key, value, namespace: kept.update({key: value}),
+        _internal_kv_put=lambda key, value, **_: kept.update({key: value}),
     )
-    monkeypatch.setattr(redis_setting, "internal_kv", fake)
+    monkeypatch.setitem(sys.modules, "ray.experimental.internal_kv", fake)
     return kept
 
 

@@ -13,16 +13,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import ray
-from ray._common.usage.usage_lib import get_cluster_metadata
-from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
-from ray._private.services import canonicalize_bootstrap_address
-from ray._private.utils import check_version_info
-from ray._raylet import (  # type: ignore[attr-defined]
-    AuthenticationMode,
-    GcsClient,
-    get_authentication_mode,
-)
 
+from dynamo_ray import ray_internals
 from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
 from dynamo_ray.actors.ray_selection import check_process, wanted_address
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
@@ -104,16 +96,12 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
 
 
 def _latest_local() -> str:
-    try:
-        found = canonicalize_bootstrap_address("auto")
-    except ConnectionError:
-        found = None
-    if not found:
+    if not (found := ray_internals.latest_local_address()):
         raise ClusterNotFoundError(
             "the Ray address is `auto`, but no Ray cluster was started on this machine; start"
             " one, or give the address of a Ray cluster as HOST:PORT"
         )
-    return str(found)
+    return found
 
 
 def _probe(host: str, port: str) -> None:
@@ -147,33 +135,27 @@ def _probe(host: str, port: str) -> None:
 
 def _check_version(address: str) -> None:
     """Raise RayMismatchError if the Ray cluster's Ray or Python version differs from ours."""
-    # If a token is required and missing, Ray would kill this process.
-    ensure_token_if_auth_enabled(create_token_if_missing=False)
     try:
-        known: dict[str, Any] | None = get_cluster_metadata(GcsClient(address=address))
+        theirs = ray_internals.other_versions(address)
     except ray.exceptions.RpcError as error:
         raise ClusterNotFoundError(
             f"the server at {address} is not the GCS of a Ray cluster, so the port is probably"
             " wrong; use the address that `ray start` printed"
         ) from error
-    if known is None:
-        return  # the head has just started, and ray.init will report that
-    try:
-        check_version_info(known, "here")
-    except RuntimeError as error:
-        theirs = known["ray_version"], known["python_version"]
+    if theirs:
         ours = ray.__version__, ".".join(map(str, sys.version_info[:3]))
         raise RayMismatchError(
             f"the Ray cluster at {address} has Ray {theirs[0]} and Python {theirs[1]}, but this"
             f" program has Ray {ours[0]} and Python {ours[1]}; run this program with the"
             " same Ray and Python versions as the Ray cluster"
-        ) from error
+        )
 
 
 def _connect_error(error: Exception, address: str) -> Exception:
     causes = list(_causes(error))
     messages = "\n".join(map(str, causes))
-    is_refused = any(isinstance(one, ray.exceptions.AuthenticationError) for one in causes)
+    refusal = getattr(ray.exceptions, "AuthenticationError", ())  # the oldest releases lack it
+    is_refused = any(isinstance(one, refusal) for one in causes)
     if is_refused or "InvalidAuthToken" in messages:
         return AuthenticationError(_token_advice(messages, address))
     if "exceeds the maximum size" in messages:
@@ -194,7 +176,7 @@ def _token_advice(messages: str, address: str) -> str:
     if os.environ.get(TOKEN):
         path += f", and unset {TOKEN}, which takes precedence"
     if "InvalidAuthToken" in messages:
-        if get_authentication_mode() == AuthenticationMode.TOKEN:
+        if ray_internals.uses_token():
             return f"{cluster} refused this process's token; {fix} {path}"
         return f"{cluster} asks for a token; {fix} RAY_AUTH_MODE=token and {path}"
     if "RPC error" in messages:

@@ -26,6 +26,7 @@ from dynamo_ray.actors.attaching import detach_ray as detach_ray
 from dynamo_ray.actors.attaching import is_attached as is_attached
 from dynamo_ray.actors.attaching import ray_address as ray_address
 from dynamo_ray.actors.installed import installed
+from dynamo_ray.actors.job_environment import create_actor
 from dynamo_ray.actors.lasting import restartable
 from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
 from dynamo_ray.actors.replies import replies
@@ -42,6 +43,7 @@ from dynamo_ray.errors import (
     ClusterNotFoundError,
     UnavailableError,
 )
+from dynamo_ray.ray_internals import temp_dir as temp_dir
 from dynamo_ray.server.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
@@ -176,7 +178,7 @@ def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any
         **where,
     }
     try:
-        return ray.remote(_CLASSES[role]).options(**options).remote(*args)
+        return create_actor(_CLASSES[role], options, args)
     except ValueError as error:
         if "already" not in str(error):
             raise
@@ -195,11 +197,6 @@ def find(cluster: str, role: str, name: str) -> Any:
             f"cluster {cluster!r} has no {role} {name!r} in Ray; `dynamo-ray status` lists its"
             " members"
         ) from error
-
-
-def temp_dir() -> str:
-    node: Any = ray._private.worker._global_node
-    return str(node.get_temp_dir_path())
 
 
 def clusters() -> list[str]:

@@ -7,8 +7,8 @@ version of the journal has a key of its own, and the highest version counts.
 from __future__ import annotations
 
 import msgpack
-from ray.experimental import internal_kv
 
+from dynamo_ray import ray_internals
 from dynamo_ray.core.membership.following_journal import Journal, journal_from
 
 NAMESPACE = b"dynamo_ray/following"
@@ -16,18 +16,18 @@ NAMESPACE = b"dynamo_ray/following"
 
 def read_setting(cluster_id: bytes) -> float | None:
     """Return the seconds after which a machine is replaced: 0 if off, None if never set."""
-    value = internal_kv._internal_kv_get(cluster_id.hex(), namespace=NAMESPACE)
+    value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     return float(value) if value else None
 
 
 def write_setting(cluster_id: bytes, replace_after_s: float) -> None:
-    internal_kv._internal_kv_put(cluster_id.hex(), repr(replace_after_s), namespace=NAMESPACE)
+    ray_internals.kv_put(cluster_id.hex(), repr(replace_after_s), namespace=NAMESPACE)
 
 
 def read_journal(cluster_id: bytes) -> Journal:
     while keys := _keys(cluster_id):
         # A writer deletes the key if it has added a newer version meanwhile.
-        if packed := internal_kv._internal_kv_get(keys[-1], namespace=NAMESPACE):
+        if packed := ray_internals.kv_get(keys[-1], namespace=NAMESPACE):
             return journal_from(msgpack.unpackb(packed))
     return Journal()
 
@@ -35,13 +35,13 @@ def read_journal(cluster_id: bytes) -> Journal:
 def write_journal(cluster_id: bytes, journal: Journal) -> bool:
     """Write a version of the journal. Return False if that version or a later one exists."""
     key, packed = f"{cluster_id.hex()}/{journal.version:016x}", msgpack.packb(journal.to_dict())
-    if internal_kv._internal_kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
+    if ray_internals.kv_put(key, packed, overwrite=False, namespace=NAMESPACE):
         return False
     *older, latest = _keys(cluster_id)
     for one in older:
-        internal_kv._internal_kv_del(one, namespace=NAMESPACE)
+        ray_internals.kv_del(one, namespace=NAMESPACE)
     return latest == key.encode()  # a writer that was paused may have recreated a deleted key
 
 
 def _keys(cluster_id: bytes) -> list[bytes]:
-    return sorted(internal_kv._internal_kv_list(f"{cluster_id.hex()}/", namespace=NAMESPACE))
+    return sorted(ray_internals.kv_list(f"{cluster_id.hex()}/", namespace=NAMESPACE))

@@ -27,7 +27,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from dynamo_ray.actors.offline_ray import RAY_COMMAND, offline, replaced
+from dynamo_ray import ray_internals
+from dynamo_ray.actors.offline_ray import RAY_COMMAND, offline
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles import write_private
 from dynamo_ray.ray_options import QUIET, with_defaults
@@ -84,6 +85,9 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
 
+    if not ray_internals.uses_token():  # Ray's own default only since 2.61
+        os.environ.setdefault("RAY_AUTH_MODE", "token")
+        _apply_settings()
     parent = Path(options.get("_temp_dir") or "/tmp").absolute()
     parent.mkdir(parents=True, exist_ok=True)
     temp_dir = tempfile.mkdtemp(prefix="dr", dir=parent)  # only this folder is deleted at exit
@@ -109,15 +113,12 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
 
 @contextmanager
 def _loopback_only() -> Iterator[None]:
-    from ray._private import ray_constants
-
     before = os.environ.get(LOOPBACK_ONLY)
     os.environ[LOOPBACK_ONLY] = "0"
     try:
-        with (
-            replaced(ray_constants, "ENABLE_RAY_CLUSTER", False),
-            replaced(ray_constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False),
-        ):
+        with ExitStack() as block:
+            ray_internals.stay_on_loopback(block)
+            ray_internals.skip_uv_upload(block)
             yield
     finally:
         os.environ.pop(LOOPBACK_ONLY)
@@ -250,11 +251,18 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
 def use(instance: dict[str, Any]) -> None:
     """Set the environment variables that connect this process to the local Ray cluster `instance`.
 
-    Call this before `import ray`, because Ray reads the variables on import.
+    Call this before `import ray` if possible, because Ray reads the variables on import.
     """
     os.environ.pop(TOKEN, None)
     os.environ.update(_settings_of(instance))
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
+    _apply_settings()
+
+
+def _apply_settings() -> None:
+    ray = sys.modules.get("ray")
+    if ray is not None and not ray.is_initialized():
+        ray_internals.reread_token_settings()
 
 
 def end(instance: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from ray._private import ray_logging
+from dynamo_ray import ray_internals
 
 _DIED = re.compile(r"A worker died or was killed .*?Worker PID: (\d+)", re.DOTALL)
 _MANY = re.compile(r"^WARNING: \d+ PYTHON worker processes have been started on node")
@@ -32,6 +32,4 @@ class _SkipPattern:
 def expect_members(pids: Iterable[int] = ()) -> None:
     """Hide Ray's warnings about too many worker processes, and about the death of these pids."""
     _members.update(pids)
-    lines: Any = ray_logging.stdout_deduplicator
-    if not isinstance(lines.skip_re, _SkipPattern):
-        lines.skip_re = _SkipPattern(lines.skip_re)
+    ray_internals.filter_messages(_SkipPattern)

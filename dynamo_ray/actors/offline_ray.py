@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from typing import Any
 
 # -P keeps this folder, whose modules could hide others, out of sys.path.
 RAY_COMMAND = (sys.executable, "-P", __file__)
@@ -22,34 +25,21 @@ def offline(has_dashboard: bool = False) -> Iterator[None]:
     The node has no labels for the type and topology of TPUs. With `has_dashboard`, Ray's API server
     runs, and sends its requests.
     """
-    from ray._private.accelerators import tpu
-    from ray._private.node import Node
-
-    # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
-    # Even if those are disabled, it queries the metadata servers of three clouds, and after
-    # `ray start` it reports to Ray's makers that they are disabled.
-    server = Node.start_api_server if has_dashboard else _skip
-    with replaced(Node, "start_api_server", server), replaced(tpu, "_get_tpu_metadata", _skip):
+    with ExitStack() as block:
+        _ray_internals().stay_offline(block, has_dashboard)
         yield
 
 
-@contextmanager
-def replaced(owner: object, name: str, value: object) -> Iterator[None]:
-    """Set an existing attribute for the duration of the block."""
-    before = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)
+def _ray_internals() -> Any:
+    """Load ray_internals.py by its path, because sys.path may have another release, or none."""
+    import ray  # noqa: F401 (ray_internals does not load it)
 
-
-def _skip(*args: object, **options: object) -> None:
-    pass
+    spec = spec_from_file_location("ray_internals", Path(__file__).parents[1] / "ray_internals.py")
+    assert spec is not None and spec.loader is not None
+    spec.loader.exec_module(module := module_from_spec(spec))
+    return module
 
 
 if __name__ == "__main__":
-    from ray.scripts.scripts import cli
-
     with offline():
-        cli(prog_name="ray")
+        _ray_internals().command_line()(prog_name="ray")

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import random
-import re
 import socket
 import time
 from collections import Counter
@@ -25,8 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import ray
-from ray._private.state import state
-from ray.core.generated import gcs_pb2
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from dynamo_ray.actors import disk_names
 from dynamo_ray.actors.replies import replies
@@ -43,6 +41,8 @@ from dynamo_ray.core.membership.machines import (
 )
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, UnavailableError
+from dynamo_ray.ray_internals import FALLBACK_STRATEGY, draining_nodes, has
+from dynamo_ray.ray_internals import ray_nodes_of as ray_nodes_of
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
@@ -183,7 +183,7 @@ def forget_disks(folder: str) -> None:
 def _inspected(folder: str) -> list[RayNode]:
     nodes, before = _alive(), _disks.get(folder, {})
     known = _disks[folder] = {n["NodeID"]: before.get(n["NodeID"], (-inf, None)) for n in nodes}
-    since, draining = time.monotonic() - REPROBE_S, _draining()
+    since, draining = time.monotonic() - REPROBE_S, draining_nodes()
     nodes = [one for one in nodes if one["NodeID"] not in draining]
     can_wait = _inspect_s.get() == INSPECT_S
     last = ((one, *known[one["NodeID"]]) for one in nodes)
@@ -210,22 +210,20 @@ def _inspect(folder: str, names: Mapping[str, str]) -> dict[str, Disk]:
     return answers
 
 
-def _draining() -> set[str]:
-    """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
-    return {*state.get_draining_nodes()}
-
-
 def alive_ids() -> set[str]:
     return {node["NodeID"] for node in _alive()}
 
 
-def ray_nodes_of(actor: Any) -> set[str]:
-    """Return the id of the Ray node on which an actor runs, or of those that it waits for."""
-    row: Any = vars(gcs_pb2)["ActorTableData"]()
-    row.ParseFromString(state._connect_and_get_accessor().get_actor_info(actor._actor_id))
-    if row.state == row.ALIVE:
-        return {row.address.node_id.hex()}
-    return {*re.findall("[0-9a-f]{56}", row.label_selector.get(NODE_ID, ""))}
+def candidate_ids() -> frozenset[str]:
+    """Return the ids of the Ray nodes on which a member could start."""
+    nodes = _alive()
+    nodes = [one for one in nodes if MACHINE in one["Labels"]] or nodes
+    return frozenset(one["NodeID"] for one in nodes) - draining_nodes()
+
+
+def reachable_among(ids: Collection[str]) -> list[str]:
+    nodes = [one for one in _alive() if one["NodeID"] in ids]
+    return _reachable_ids(nodes) if nodes else []
 
 
 def _alive() -> list[dict[str, Any]]:
@@ -287,7 +285,7 @@ def _is_reachable(node: dict[str, Any]) -> bool:
 
 
 def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
-    calls = {_on_ray_node(one, cores).remote(): one for one in {*ids} - _draining()}
+    calls = {_on_ray_node(one, cores).remote(): one for one in {*ids} - draining_nodes()}
     if not calls:
         return {}
     done, unresponsive = ray.wait(list(calls), num_returns=len(calls), timeout=TASK_S)
@@ -325,12 +323,17 @@ def replaced() -> list[str]:
 def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
     if not machines:
         return {}
-    where = pinned(machines[turn % len(machines)].name)
+    home = machines[turn % len(machines)]
+    where = pinned(home.name)
     names = [machine.name for machine in machines]
     if MACHINE in where["label_selector"]:
         others = [_on(names)]
     else:  # once all these Ray nodes have restarted, a coordinator must still run somewhere
         others = [_on(random.sample(names, min(len(names), FALLBACKS))), {}]
+    if not has(FALLBACK_STRATEGY):
+        # This prefers a Ray node, not a machine. After Ray restarts there, homing.py moves it back.
+        near = NodeAffinitySchedulingStrategy(home.ray_nodes[0], soft=True)
+        return {**where, "label_selector": others[-1], "scheduling_strategy": near}
     return {**where, "fallback_strategy": [{"label_selector": one} for one in others]}
 
 
@@ -376,7 +379,11 @@ def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
 
 
 def _on_ray_node(node_id: str, act: Callable[..., Any]) -> Any:
-    return _task({"label_selector": {NODE_ID: node_id}, "memory": 1}, act)
+    return _task(at_ray_node(node_id), act)
+
+
+def at_ray_node(node_id: str) -> dict[str, Any]:
+    return {"label_selector": {NODE_ID: node_id}, "memory": 1}
 
 
 def _task(where: dict[str, Any], act: Callable[..., Any]) -> Any:

@@ -6,17 +6,17 @@ may have chosen its size.
 
 from __future__ import annotations
 
-from ray.experimental import internal_kv
+from dynamo_ray import ray_internals
 
 NAMESPACE = b"dynamo_ray/pool"
 
 
 def is_automatic(cluster_id: bytes) -> bool:
-    return bool(internal_kv._internal_kv_get(cluster_id.hex(), namespace=NAMESPACE))
+    return bool(ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE))
 
 
 def set_automatic(cluster_id: bytes, is_on: bool) -> None:
     if is_on:
-        internal_kv._internal_kv_put(cluster_id.hex(), b"auto", namespace=NAMESPACE)
+        ray_internals.kv_put(cluster_id.hex(), b"auto", namespace=NAMESPACE)
     else:
-        internal_kv._internal_kv_del(cluster_id.hex(), namespace=NAMESPACE)
+        ray_internals.kv_del(cluster_id.hex(), namespace=NAMESPACE)

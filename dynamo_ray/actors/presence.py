@@ -16,7 +16,6 @@ from math import inf
 from typing import Any
 
 import ray
-from ray._private.state import state
 
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.disk_names import name_prefix
@@ -25,6 +24,7 @@ from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, T
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.ray_internals import draining_nodes
 
 REPROBE_S = 15.0
 RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by id
@@ -44,7 +44,7 @@ class Presence:
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
         """Return the fields `machines`, `draining` and `without_disk` of an Observation."""
         alive = _alive()
-        draining = {*state.get_draining_nodes()}
+        draining = {*draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}
         to_name = (alive.keys() - expected.keys()) | self._recycled
         known = self._identify(info, members, alive, draining, to_name)

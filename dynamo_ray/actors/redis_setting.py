@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from time import sleep
 
-from ray.experimental import internal_kv
+from dynamo_ray import ray_internals
 
 POLL_S = 1.0
 NAMESPACE = b"dynamo_ray/redis_port"
@@ -21,7 +21,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 def read(cluster_id: bytes, default: int | None = None) -> int | None:
     """Return a cluster's Redis port: None if it was switched off, `default` if it was never set."""
-    value = internal_kv._internal_kv_get(cluster_id.hex(), namespace=NAMESPACE)
+    value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     if not value:
         return default
     return None if value == OFF else int(value)
@@ -29,7 +29,7 @@ def read(cluster_id: bytes, default: int | None = None) -> int | None:
 
 def write(cluster_id: bytes, port: int | None) -> None:
     value = OFF if port is None else b"%d" % port
-    internal_kv._internal_kv_put(cluster_id.hex(), value, namespace=NAMESPACE)
+    ray_internals.kv_put(cluster_id.hex(), value, namespace=NAMESPACE)
 
 
 def follow(cluster_id: bytes, serve: Callable[[int | None], None]) -> None:

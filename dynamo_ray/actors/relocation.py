@@ -12,12 +12,11 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from ray._private.state import actors
-
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.ray_internals import actors_on
 
 POLL_S = 15.0
 WATCHERS = 8
@@ -52,11 +51,7 @@ def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
 
     Only the surviving coordinator whose name sorts first does this; `me` is the caller's name.
     """
-    names = [
-        one["Name"].split("/")
-        for one in actors().values()
-        if one["State"] != "DEAD" and one["Address"]["NodeID"] in lost
-    ]
+    names = [name.split("/") for name in actors_on(lost)]
     moving = {(n[1], n[2]) for n in names if len(n) == 3 and n[0] == cluster}
     unaffected = [
         c for c in fleet.member_names(cluster, COORDINATOR) if (COORDINATOR, c) not in moving

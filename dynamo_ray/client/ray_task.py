@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dynamo_ray import forks, runtime, subprocesses
+from dynamo_ray import forks, ray_internals, runtime, subprocesses
 
 CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
 NO_TASK = (
@@ -44,14 +44,14 @@ def current_run() -> Run | None:
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
     run = None
-    if ray is None or context is None or context.worker.mode != ray.WORKER_MODE:
+    if context is None or not ray_internals.is_worker(context):
         doubt = CHILD_PROCESS if _descends_from_a_task() else None
     elif not context.get_task_name():  # Ray makes up a task id for such a thread
         doubt = NO_TASK
     else:
         # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
-        task = f"{context.get_session_name()}/{context.get_task_id()}"
-        attempt = context.worker.core_worker.get_current_task_attempt_number()
+        task = f"{ray_internals.session_name(context)}/{context.get_task_id()}"
+        attempt = ray_internals.task_attempt(context)
         run, doubt = Run(task.encode(), attempt, context.get_worker_id().encode()), _doubt(context)
     if doubt:
         warn(CANNOT_KNOW + doubt, stacklevel=5)
@@ -61,14 +61,9 @@ def current_run() -> Run | None:
 def warn(text: str, stacklevel: int = 2) -> None:
     """Issue a RuntimeWarning. Within a task, also tell its driver, which may not see its output."""
     warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
-    ray, period = sys.modules.get("ray"), int(runtime.monotonic() // REMIND_S)
-    if ray is not None and ray.is_initialized() and not forks.has_inherited_ray():
-        worker = ray.get_runtime_context().worker
-        if worker.mode == ray.WORKER_MODE:
-            _tell_driver_once(worker, text, period)
-            return
-    if _descends_from_a_task():
-        _tell_driver_once(None, text, period)
+    worker = None if forks.has_inherited_ray() else ray_internals.task_worker()
+    if worker is not None or _descends_from_a_task():
+        _tell_driver_once(worker, text, int(runtime.monotonic() // REMIND_S))
 
 
 @lru_cache(maxsize=100)
@@ -77,10 +72,7 @@ def _tell_driver_once(worker: Any, text: str, _period: int) -> None:
         with suppress(OSError):  # the warning is still in this process's output
             subprocesses.call("dynamo_ray.actors.driver_notice", "main", [text], TELL_S)
         return
-    job = worker.current_job_id
-    if not worker.core_worker.get_current_root_detached_actor_id().is_nil():
-        job = job.nil()  # all drivers, because a detached actor outlives its own
-    worker.core_worker.push_error(job, "dynamo_ray", text, runtime.wall_s())
+    ray_internals.tell_driver(worker, text, runtime.wall_s())
 
 
 def _doubt(context: Any) -> str | None:
@@ -89,9 +81,9 @@ def _doubt(context: Any) -> str | None:
         return IN_RAY_DATA
     if forks.has_inherited_ray():
         return CHILD_PROCESS
-    if context.worker.core_worker.get_task_depth() > 1:
+    if ray_internals.is_subtask(context):
         return SUBTASK
-    return ASYNC_ACTOR if context.worker.core_worker.current_actor_is_asyncio() else None
+    return ASYNC_ACTOR if ray_internals.is_async_actor(context) else None
 
 
 def _descends_from_a_task() -> bool:

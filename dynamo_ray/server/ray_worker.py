@@ -6,13 +6,17 @@ Outside a Ray worker, both functions do nothing.
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 
+from dynamo_ray.ray_internals import TOKENS, has, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"
+NO_TOKENS = (
+    "this release of Ray has no tokens, so anyone who reaches its ports can run code and read all"
+    " data; use Ray 2.52 or later"
+)
 
 
 def lower_oom_score() -> None:
@@ -38,12 +42,9 @@ def advice() -> list[str]:
         scores = _score_of("self"), _score_of(raylet)
     except OSError:  # not Linux, or the raylet has just exited
         scores = 0, 0
-    return missing(os.environ, *scores, is_open=_is_open())
-
-
-def _is_open() -> bool:
-    ray = sys.modules.get("ray._raylet")
-    return ray is not None and ray.get_authentication_mode() != ray.AuthenticationMode.TOKEN
+    if uses_token() is False and not has(TOKENS):
+        return [*missing(os.environ, *scores), NO_TOKENS]
+    return missing(os.environ, *scores, is_open=uses_token() is False)
 
 
 def _score_of(process: str) -> int:

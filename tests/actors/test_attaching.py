@@ -86,7 +86,7 @@ def test_dead_local_ray_is_reported(
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     monkeypatch.setattr(
-        attaching, "canonicalize_bootstrap_address", lambda given: f"127.0.0.1:{port}"
+        "ray._private.services.canonicalize_bootstrap_address", lambda given: f"127.0.0.1:{port}"
     )
     monkeypatch.setenv("RAY_ADDRESS", "auto\n")
     with pytest.raises(ClusterNotFoundError, match=rf"127.0.0.1\]?:{port} .*refused"):
@@ -97,7 +97,7 @@ def test_missing_local_ray_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def none(given: str) -> str:
         raise ConnectionError("Could not find any running Ray instance.")
 
-    monkeypatch.setattr(attaching, "canonicalize_bootstrap_address", none)
+    monkeypatch.setattr("ray._private.services.canonicalize_bootstrap_address", none)
     with pytest.raises(ClusterNotFoundError, match="no Ray cluster was started on this"):
         attaching.attach_ray("auto")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import briefing, fleet, following, following_store, placement, presence
+from dynamo_ray.actors import briefing, fleet, following, placement, presence
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
@@ -48,7 +49,7 @@ class Store(dict[bytes, Any]):
 @pytest.fixture(autouse=True)
 def store(monkeypatch):
     found = Store()
-    monkeypatch.setattr(following_store, "internal_kv", found)
+    monkeypatch.setitem(sys.modules, "ray.experimental.internal_kv", found)
     monkeypatch.setattr(following, "is_upgrading", lambda _: False)
     return found
 
@@ -135,7 +136,7 @@ def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypa
     ]
     found = [Machine("m1", "z0", "", ray_nodes=("n1",))]
     monkeypatch.setattr(presence, "ray", SimpleNamespace(nodes=lambda: nodes))
-    monkeypatch.setattr(presence, "state", SimpleNamespace(get_draining_nodes=lambda: {"n2": 0}))
+    monkeypatch.setattr(presence, "draining_nodes", lambda: {"n2"})
     monkeypatch.setattr(presence, "fleet", SimpleNamespace(known_machines=lambda _: found))
     monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: {i: i == "n3" for i in ids})
     info: Any = SimpleNamespace(spread_dir="")
@@ -161,7 +162,7 @@ class SpreadRay:
                 self.join(name, f"host-{name}", disk)
         fakes = {
             "ray": SimpleNamespace(nodes=lambda: self.nodes, cancel=lambda *_, **__: None),
-            "state": SimpleNamespace(get_draining_nodes=dict),
+            "draining_nodes": set,
             "time": SimpleNamespace(monotonic=lambda: model.now, time=lambda: model.now),
             "_disks": {},
             "_found": {},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -78,7 +79,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
     started = output_of(COMMAND, "start", "shop", "--nodes", "1", "--coordinators", "1")
     yield output_of
-    assert "INFO" not in started + output_of(COMMAND, "stop", "shop", "--yes")
+    stopped = output_of(COMMAND, "stop", "shop", "--yes")
+    assert not re.search(r"INFO|Warning|\.cc:", started + stopped), started + stopped
 
 
 DRIVER = """
@@ -116,6 +118,60 @@ def test_driver_has_its_options_and_the_output_of_tasks_but_not_of_members(run: 
     assert "err of a task" in output and "of a member" not in output
 
 
+JOB = """
+import os, pathlib, dynamo_ray
+
+needed = pathlib.Path("app/needed").absolute()
+needed.parent.mkdir()
+needed.touch()
+environment = {"working_dir": "app", "worker_process_setup_hook": lambda: needed.stat()}
+for _ in range(2):  # as when a notebook's cell is run again
+    cluster = dynamo_ray.attach("shop", runtime_env=environment)
+print(cluster)
+cluster.add_node()
+print(cluster)
+needed.unlink()
+"""
+LATER = """
+import os, time, ray, dynamo_ray
+from dynamo_ray.actors import fleet
+
+cluster = dynamo_ray.attach("shop")
+old, deadline = cluster.kill_node("n2"), time.monotonic() + 60
+while fleet.describe(fleet.members("shop"), 5)["n2"].get("pid", old) == old:
+    assert time.monotonic() < deadline
+    time.sleep(0.1)
+print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.getcwd())))
+"""
+
+
+@pytest.mark.ray
+def test_added_node_is_counted_and_restarts_without_the_environment_of_its_job(run: Run) -> None:
+    output = run(JOB)
+    assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
+    assert "members will need" not in output
+    assert "runtime_resources" not in run(LATER)
+
+
+OTHER_RELEASE = """
+import os, pathlib, ray, dynamo_ray
+from dynamo_ray.actors import fleet
+
+pathlib.Path("release").mkdir()
+pathlib.Path("release/mark").touch()
+dynamo_ray.__version__ = "99.0"
+dynamo_ray.attach("shop", runtime_env={"working_dir": "release"}).scale_coordinators(3)
+member = fleet.find("shop", "coordinator", "c3")
+assert ray.get(member.__ray_call__.remote(lambda _: os.path.exists("mark")))
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_members_keep_the_environment_if_the_machines_lack_the_release(run: Run) -> None:
+    assert "members will need this job's runtime_env (working_dir)" in run(OTHER_RELEASE)
+
+
 @pytest.mark.ray
 def test_client_that_needs_ray_joins_the_one_that_the_command_launched(run: Run) -> None:
     program = (
@@ -124,10 +180,3 @@ def test_client_that_needs_ray_joins_the_one_that_the_command_launched(run: Run)
         "    client.put('a', b'1'); print(client.get('a').value)"
     )
     assert run(program).splitlines()[-1] == "b'1'"
-
-
-@pytest.mark.ray
-def test_repr_has_the_current_number_of_nodes(run: Run) -> None:
-    program = "import dynamo_ray; c = dynamo_ray.attach('shop'); print(c); c.add_node(); print(c)"
-    output = run(program)
-    assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output

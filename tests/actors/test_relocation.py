@@ -63,7 +63,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
             "cups/node/n1": LOST,
         }
     )
-    monkeypatch.setattr(relocation, "actors", ray.actors)
+    monkeypatch.setattr("ray._private.state.actors", ray.actors)
     monkeypatch.setattr(relocation.fleet, "ray", ray)
     monkeypatch.setattr(relocation.fleet, "member_names", ray.names)
     monkeypatch.setattr(relocation.fleet, "survey", ray.survey)

@@ -1,0 +1,104 @@
+"""Tests that each use of Ray's private API works in the installed Ray, and copes with a change."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import ray
+
+from dynamo_ray import BadRequestError, ray_internals
+from dynamo_ray.actors import placement
+from dynamo_ray.core.membership.machines import Machine
+
+ROOT = Path(__file__).resolve().parents[2]
+USES = {
+    name: one
+    for name, one in inspect.getmembers(ray_internals, inspect.isfunction)
+    if one.__module__ == ray_internals.__name__ and name[0] != "_" and name != "has"
+}
+FALLBACKS = {
+    "latest_local_address": "auto",
+    "pids_in_log_names": set(),
+    "draining_nodes": set(),
+    "actors_on": (),
+} | dict.fromkeys(
+    "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
+    " create_without keep_output_from_drivers filter_messages task_worker tell_driver"
+    " tell_ancestors_driver".split()
+)
+
+
+@pytest.mark.parametrize("name", USES)
+def test_ray_without_its_private_api_gets_a_fallback_or_a_refusal(name, monkeypatch, caplog):
+    arguments = [None] * len(inspect.signature(USES[name]).parameters)
+    ray_internals._warn_once.cache_clear()
+    with monkeypatch.context() as patch:
+        for module in [one for one in sys.modules if one.partition(".")[0] == "ray"]:
+            patch.setitem(sys.modules, module, SimpleNamespace(__version__="3.0.0"))
+        if name in FALLBACKS:
+            assert USES[name](*arguments) == USES[name](*arguments) == FALLBACKS[name]
+        else:
+            with pytest.raises(BadRequestError, match=r"cannot .* with Ray 3\.0\.0; upgrade"):
+                USES[name](*arguments)
+    assert len(caplog.records) == (name in ("draining_nodes", "actors_on"))
+
+
+def test_ci_tests_both_ends_of_the_range_of_ray():
+    (oldest,) = {*re.findall(r'"ray(?:\[\w+\])?([<>=].*?)"', (ROOT / "pyproject.toml").read_text())}
+    assert f"with-ray {oldest.removeprefix('>=')}.0 " in (ROOT / ".ci/run").read_text()
+    assert f"\nray=={ray_internals.NEWEST_TESTED}." in (ROOT / "constraints.txt").read_text()
+
+
+def strictly(name, *arguments):
+    """Call a function without its fallback."""
+    return USES[name].__wrapped__(*arguments)
+
+
+@pytest.fixture
+def probe(ray_here):
+    @ray.remote(num_cpus=0)
+    class Probe:
+        def look(self):
+            from dynamo_ray.client.ray_task import current_run
+
+            ray_internals.tell_driver.__wrapped__(ray_internals.task_worker(), "hello", 0.0)
+            ray_internals.tell_ancestors_driver.__wrapped__("hello", 20)
+            return current_run().attempt
+
+    return Probe
+
+
+@pytest.mark.ray
+def test_installed_ray_needs_no_fallback(ray_here, probe):
+    context = ray.get_runtime_context()
+    node, actor = context.get_node_id(), probe.options(name="probe").remote()
+    assert ray.get(actor.look.remote(), timeout=120) == 0
+    assert "probe" in strictly("actors_on", [node]) and strictly("ray_nodes_of", actor) == {node}
+    assert strictly("draining_nodes") == set() and strictly("temp_dir") == ray_here
+    assert strictly("uses_token") is ray_internals.has(ray_internals.TOKENS)
+    assert strictly("other_versions", context.gcs_address) is None
+    assert strictly("pids_in_log_names", strictly("connected_worker"))
+    with ExitStack() as block:
+        strictly("skip_uv_upload", block)
+    assert [strictly("kv_put", "a", one, b"test", False) for one in "12"] == [False, True]
+    assert strictly("kv_list", "a", b"test") == [b"a"] and strictly("kv_get", "a", b"test") == b"1"
+    strictly("kv_del", "a", b"test")
+    assert strictly("kv_get", "a", b"test") is None
+
+
+@pytest.mark.ray
+def test_node_waits_for_its_machine_and_coordinator_runs_elsewhere(probe, monkeypatch):
+    here, gone = ray.get_runtime_context().get_node_id(), ray.NodeID.from_random().hex()
+    machines = [Machine(one, "", "", ray_nodes=(one,)) for one in (gone, here)]
+    monkeypatch.setattr(placement, "_found", {"data": (machines, [])})
+    node = probe.options(name="waiting", **placement.pinned(gone)).remote()
+    coordinator = probe.options(**placement.preferred(0, machines)).remote()
+    ray.get(coordinator.look.remote(), timeout=120)
+    assert ray_internals.ray_nodes_of(node) == {gone}
+    ray.kill(node)
