@@ -18,9 +18,11 @@ import ray
 
 from dynamo_ray.actors import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
+from dynamo_ray.ray_internals import TOKENS, has
 
 # Ray takes half a minute to start on a busy machine, and `launch` may try twice.
 SLOWLY = pytest.mark.timeout(240)
+NEEDS_TOKENS = pytest.mark.skipif(not has(TOKENS), reason="this release of Ray has no tokens")
 
 JOIN = """
 import sys
@@ -170,6 +172,7 @@ def test_program_with_token_joins_by_either_address(launched: dict[str, Any]) ->
 
 @SLOWLY
 @pytest.mark.ray
+@NEEDS_TOKENS
 def test_reason_for_failed_join_is_reported(launched: dict[str, Any], tmp_path: Path) -> None:
     wrong = tmp_path / "wrong"
     wrong.write_text("0" * 64)
@@ -234,6 +237,7 @@ print(ray.get(member.look.remote(), timeout=30)[0] == pid, len(before), after)
 
 @SLOWLY
 @pytest.mark.ray
+@NEEDS_TOKENS
 def test_members_survive_memory_shortage(launched: dict[str, Any]) -> None:
     """Once members have started, neither Ray's memory monitor nor the OOM killer targets them."""
     clean = {k: v for k, v in os.environ.items() if not k.startswith("RAY_")}

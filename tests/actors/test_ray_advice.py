@@ -5,10 +5,13 @@ from __future__ import annotations
 import pytest
 
 import dynamo_ray
+from dynamo_ray.ray_internals import TOKENS, has
+from dynamo_ray.server.ray_worker import NO_TOKENS
 
 pytestmark = pytest.mark.ray
 
 
 def test_members_in_local_ray_report_no_advice(cluster: dynamo_ray.Cluster) -> None:
-    """The local Ray cluster requires a token, through RAY_AUTH_MODE or (since 2.61) by default."""
-    assert [node.advice for node in cluster.status().nodes if node.advice] == []
+    """The local Ray cluster requires a token, if its release can."""
+    advice = {text for node in cluster.status().nodes for text in node.advice}
+    assert advice == (set() if has(TOKENS) else {NO_TOKENS})
