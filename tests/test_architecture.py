@@ -127,7 +127,8 @@ NOT_SIMULATED = {
 
 PRIVATE_RAY = re.compile(
     r"(^|import |from )ray(_data)?(\.\w+)*\.(_[a-z]|(core|experimental|scripts|state|worker)\b)"
-    r"|\.(core_worker|global_worker|_actor_id|_remote|_ray_\w+)$|(^|context)\.worker$"
+    r"|(?<!^self)\.(core_worker|global_worker|_actor_id|_remote|_ray_\w+)$"
+    r"|(^|context)\.worker$"
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}

@@ -44,7 +44,7 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
                 importlib.import_module("dynamo_ray.actors.members")
             except ImportError:
                 return set()
-            version = importlib.import_module("dynamo_ray").__version__
+            version = importlib.import_module("dynamo_ray.core.release").VERSION
             return {version, "lua"} if find_spec("lupa") else {version}
 
     probes = {

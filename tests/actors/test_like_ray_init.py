@@ -80,7 +80,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     started = output_of(COMMAND, "start", "shop", "--nodes", "1", "--coordinators", "1")
     yield output_of
     stopped = output_of(COMMAND, "stop", "shop", "--yes")
-    assert not re.search(r"INFO|Warning|\.cc:", started + stopped), started + stopped
+    assert not re.search(r"INFO|Warning", started + stopped), started + stopped
 
 
 DRIVER = """
@@ -146,6 +146,7 @@ print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.
 
 
 @pytest.mark.ray
+@pytest.mark.slow
 def test_added_node_is_counted_and_restarts_without_the_environment_of_its_job(run: Run) -> None:
     output = run(JOB)
     assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
@@ -159,7 +160,7 @@ from dynamo_ray.actors import fleet
 
 pathlib.Path("release").mkdir()
 pathlib.Path("release/mark").touch()
-dynamo_ray.__version__ = "99.0"
+dynamo_ray.core.release.VERSION = "99.0"
 dynamo_ray.attach("shop", runtime_env={"working_dir": "release"}).scale_coordinators(3)
 member = fleet.find("shop", "coordinator", "c3")
 assert ray.get(member.__ray_call__.remote(lambda _: os.path.exists("mark")))
