@@ -13,7 +13,7 @@ spread := -n auto --maxprocesses 4 --dist worksteal
 simulations := tests/sim tests/exact
 seeds ?= 20000
 cut ?= 12
-ray ?= 2.60.0
+ray ?= 2.49.0
 python ?= python3.13
 
 .PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
