@@ -14,6 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo_ray import ray_internals
+from dynamo_ray.errors import BadRequestError
+
 MAX_PROCESSES = 20
 MAX_BYTES = 256 * 1024  # of each file
 _RAY_MARKERS = re.compile(r"^:(job_id|actor_name|task_name|task_attempt_\w+):.*\n", re.MULTILINE)
@@ -43,8 +46,9 @@ def register(cluster: str, member: str) -> None:
 
     if logging.lastResort:
         logging.lastResort.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    with suppress(OSError):  # a member must start even if this disk is full
-        record(_temp_dir(), cluster, member, ray.get_runtime_context().get_worker_id())
+    with suppress(OSError, BadRequestError):  # a full disk or a changed Ray must not stop a member
+        worker = ray.get_runtime_context().get_worker_id()
+        record(ray_internals.temp_dir(), cluster, member, worker)
 
 
 def record(temp_dir: str, cluster: str, member: str, worker: str) -> None:
@@ -60,7 +64,7 @@ def record(temp_dir: str, cluster: str, member: str, worker: str) -> None:
 def read(cluster: str, member: str, temp_dir: str = "") -> MachineLogs:
     """Return a member's logs under `temp_dir`, by default the directory of this worker's Ray."""
     found = MachineLogs([], [])
-    for logs in Path(temp_dir or _temp_dir()).glob("session_[0-9]*/logs"):
+    for logs in Path(temp_dir or ray_internals.temp_dir()).glob("session_[0-9]*/logs"):
         for entry in (logs / "dynamo_ray" / cluster).glob("*/worker-*"):
             with suppress(FileNotFoundError):  # old logs may be cleaned up at any time
                 if entry.parent.name == member:
@@ -75,9 +79,3 @@ def _tail(path: Path, started_s: float) -> ProcessLog:
         text = _RAY_MARKERS.sub("", file.read(MAX_BYTES).decode(errors="backslashreplace"))
     pid = int(path.stem.rpartition("-")[2])
     return ProcessLog(int(started_s * 1000), socket.gethostname(), pid, str(path), text, omitted)
-
-
-def _temp_dir() -> str:
-    from dynamo_ray.actors.fleet import temp_dir  # avoids an import cycle
-
-    return temp_dir()
