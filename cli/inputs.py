@@ -15,11 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
+from dynamo_ray.rows.encoding import DECOMPOSED, is_decomposed
 
 from .compression import plain_extension
 from .exits import CommandError, UsageError
 from .hive_partitions import columns_above
-from .items import DECOMPOSED, Columns, SizeLimits, is_decomposed
+from .items import Columns, SizeLimits
 from .text_files import (
     PARQUET,
     STANDARD_INPUT,

@@ -9,28 +9,16 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
+from dynamo_ray.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
 
 from .exits import CommandError
 from .inputs import TextSource
-from .items import (
-    DUMP_SCHEMA,
-    NON_FINITE_NOTE,
-    PANDAS,
-    Columns,
-    Converter,
-    Number,
-    SizeLimits,
-    Unreadable,
-    is_name,
-    lookup,
-    printable,
-)
+from .items import DUMP_SCHEMA, Columns, Converter, SizeLimits, is_name, printable
 from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, TextReader
 from .typed_json import (
     DYNAMODB,
@@ -62,40 +50,6 @@ SCAN = re.compile(
 )
 MORE_PAGES = "the scan's output ends before the table does, so items are missing"
 CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
-
-
-class Decoder(json.JSONDecoder):
-    """A JSON decoder that keeps numbers as written, and flags duplicate fields and NaN/Infinity."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            object_pairs_hook=self._object,
-            parse_float=self._number,
-            parse_constant=self._constant,
-        )
-        self.repeated: Unreadable | None = None
-        self.has_no_number = False
-
-    def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
-        self.repeated, self.has_no_number = None, False  # `decode` calls this method, too
-        return super().raw_decode(s, idx)
-
-    def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) < len(pairs):
-            for name, times in Counter(name for name, _ in pairs).items():
-                if times > 1:
-                    why = f"the row has several fields named {name!r}; field names must be unique"
-                    self.repeated = found[name] = Unreadable(why)
-        return found
-
-    def _number(self, text: str) -> float | Number:
-        found = float(text)
-        return found if repr(found) == text else Number(text)
-
-    def _constant(self, name: str) -> float:
-        self.has_no_number = True
-        return float(name)
 
 
 class JsonSource(TextSource):

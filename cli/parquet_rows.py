@@ -17,13 +17,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
+from dynamo_ray.rows.column_reader import ColumnReader, Leaf, UnknownZoneError
+from dynamo_ray.rows.parquet_metadata import UNREADABLE, WriterMetadata
 
 from .exits import CommandError, Exit, UsageError
 from .inputs import Source
 from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits
 from .parquet_int128 import narrowed_footer
-from .parquet_metadata import UNREADABLE, WriterMetadata
-from .parquet_values import ColumnReader, Leaf
 from .text_files import READ_ERRORS, InputFile
 
 PARQUET_ROWS = 256
@@ -70,6 +70,8 @@ class ParquetSource(Source):
                 self._file = self._open()
                 super().__init__(self._file.metadata.num_rows)
                 self._prepare(columns, bounds)
+            except UnknownZoneError as error:
+                raise CommandError(Exit.FAILED, str(error)) from None
             except CORRUPT as error:
                 raise CommandError(
                     Exit.FAILED,

@@ -70,14 +70,15 @@ LAYERS |= {
     "langgraph": {"client", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "sim": {"virtual", "server", "client", "wire", "storage", "native", "runtime"} | BASE,
+    "rows": {"actors", "client", "codecs"} | BASE,
     "admin": {"client", "wire", "storage", "runtime"} | BASE,
     "watch": {"admin", "client", "wire", "profiles", "restarts"} | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
-    | {"resolvers", "lazily", "green", "worker_thread"}
+    | {"resolvers", "lazily", "green", "worker_thread", "rows"}
     | BASE,
     "dynamo_ray": {"admin", "client", "cluster", "codecs", "resolvers", "lazily", "moved"} | BASE,
     "cli": {"dynamo_ray", "admin", "client", "cluster", "profiles", "restarts", "codecs"}
-    | {"resolvers", "native", "sim", "watch"}
+    | {"resolvers", "native", "rows", "sim", "watch"}
     | BASE,
 }
 for layer in ("actors", "cluster", "cli"):
@@ -88,7 +89,7 @@ for layer in ("actors", "client", "server", "forks"):
 # Third-party package -> the layers that may import it. Unlisted packages are forbidden.
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
-    "pyarrow": {"storage", "codecs", "cli", "cluster", "actors"},
+    "pyarrow": {"rows", "storage", "codecs", "cli", "cluster", "actors"},
     "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"}
     | {"redis"},
     "langgraph": {"langgraph"},

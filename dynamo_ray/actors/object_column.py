@@ -1,4 +1,4 @@
-"""A column of Ray Data that holds arbitrary Python objects."""
+"""The columns of Ray Data that hold arbitrary Python objects or tensors."""
 
 from __future__ import annotations
 
@@ -13,3 +13,17 @@ def object_column(objects: Sequence[Any]) -> pa.Array:
     from ray.data.extensions import ArrowPythonObjectArray  # slow to import
 
     return ArrowPythonObjectArray.from_objects(objects)
+
+
+def tensor_type(element: pa.DataType, shape: Sequence[int]) -> pa.DataType:
+    """Return the type of a column whose tensors all have one shape."""
+    from ray.data.extensions import ArrowTensorTypeV2
+
+    return ArrowTensorTypeV2(tuple(shape), element)
+
+
+def ragged_tensor_type(element: pa.DataType, dimensions: int) -> pa.DataType:
+    """Return the type of a column whose tensors differ in shape."""
+    from ray.data.extensions import ArrowVariableShapedTensorType
+
+    return ArrowVariableShapedTensorType(element, dimensions)

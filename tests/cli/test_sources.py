@@ -24,10 +24,11 @@ from hypothesis import strategies as st
 from cli.csv_rows import SECOND_HEADER, Dialect, RowReader
 from cli.exits import CommandError, Exit
 from cli.inputs import STORED_WHOLE, InputFormat, Source, open_source
-from cli.items import DECOMPOSED, DUMP_SCHEMA, NAMELESS, NESTED, PADDED, Columns, SizeLimits
+from cli.items import DUMP_SCHEMA, NAMELESS, Columns, SizeLimits
 from cli.parquet_rows import ParquetSink
 from cli.text_files import InputFile, TextReader
 from dynamo_ray.client.bulk_write import Item, Refusal
+from dynamo_ray.rows.encoding import DECOMPOSED, NESTED, PADDED
 
 SMALL = SizeLimits(key_bytes=20, value_bytes=50)
 

@@ -1,0 +1,102 @@
+"""Keeps the column types of the rows under each prefix, in one exact key per prefix.
+
+The rows themselves hold no types, so that they are the same as those that `load` writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
+from dynamo_ray.core.add_ons.keys import COLUMNS_PREFIX
+from dynamo_ray.errors import ConditionFailedError, DynamoError, WrongTypeError
+from dynamo_ray.rows.column_types import ColumnTypes, merged
+
+T = TypeVar("T")
+FORMAT = 1
+
+
+async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, is_json: bool) -> None:
+    """Add to the types of a prefix. Raises WrongTypeError if they contradict the stored ones."""
+    key = COLUMNS_PREFIX + prefix
+
+    def change(stored: bytes | None) -> bytes:
+        columns = merged(_decoded(key, stored), new, is_json)
+        return json.dumps({"format": FORMAT, "columns": columns}).encode()
+
+    await _retried(lambda: client.exact.update(key, change))
+
+
+async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
+    """Delete the types of a prefix whose rows have all been deleted or have expired."""
+
+    async def forget() -> None:
+        found = await client.exact.get(COLUMNS_PREFIX + prefix)
+        if found.found and not await _has_rows(client, prefix):
+            with suppress(ConditionFailedError):  # another job has written rows meanwhile
+                await client.exact.delete(COLUMNS_PREFIX + prefix, if_version=found.version)
+
+    await _retried(forget)
+
+
+async def recorded(
+    client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
+) -> ColumnTypes:
+    """Return the types of the rows that begin with `prefix`.
+
+    They may have been written with longer prefixes, or with a shorter one. Such types count only
+    if they include the `key` columns, because they may be those of another table.
+    """
+    own = COLUMNS_PREFIX + prefix
+
+    async def read() -> ColumnTypes:
+        stored = {name: found.value async for name, found in client.exact.scan(own)}
+        if own not in stored and prefix:
+            shorter = [own[:-cut] for cut in range(1, len(prefix) + 1)]
+            above = await client.exact.get_many(shorter)
+            stored.update([(name, above[name].value) for name in shorter if above[name].found][:1])
+        every: ColumnTypes = {}
+        for name, value in stored.items():
+            columns = _decoded(name, value)
+            if name == own or (
+                all({one, one.partition(".")[0]} & columns.keys() for one in key)
+                and await _has_rows(client, name.removeprefix(COLUMNS_PREFIX))
+            ):
+                every = merged(every, columns, is_json)
+        return every
+
+    return await _retried(read)
+
+
+async def _has_rows(client: AsyncClient, prefix: bytes) -> bool:
+    return bool([key async for key in client.keys(prefix, limit=1)])
+
+
+def _decoded(key: bytes, stored: bytes | None) -> ColumnTypes:
+    if stored is None:
+        return {}
+    with suppress(ValueError, LookupError, TypeError):
+        if (found := json.loads(stored))["format"] == FORMAT:
+            return dict(found["columns"])
+    raise WrongTypeError(
+        f"the column types in the exact key {key!r} are damaged or have a newer format; upgrade"
+        " dynamo_ray, or delete that key"
+    )
+
+
+async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+    now = asyncio.get_running_loop().time
+    deadline = now() + RETRY_FOR_S
+    while True:
+        try:
+            return await call()
+        except DynamoError as error:
+            is_temporary = error.retryable or isinstance(error, ConditionFailedError | TimeoutError)
+            if not is_temporary or now() > deadline:
+                raise
+        await asyncio.sleep(RETRY_FIRST_S)
