@@ -22,6 +22,7 @@ from .distinct import DuplicateCounter
 from .escaping import json_text
 from .exits import CommandError, Exit, UsageError, exit_status_of
 from .options import EXACT, IF_ABSENT, JSON, TTL, Quorum, Target, W, flag, key_bytes, option
+from .shared import readable_contents
 from .reach import Connection, connected
 
 if TYPE_CHECKING:
@@ -310,6 +311,7 @@ class NdJsonSink:
             self._line(
                 {**render.named("key", row["key"]), **render.named("value", row["value"])}
                 | {name: field for name, field in row.items() if name not in ("key", "value")}
+                | readable_contents(row["value"])
             )
 
     def close(self) -> None:
@@ -325,7 +327,7 @@ async def dump(
         str,
         typer.Argument(
             metavar="FILE",
-            help="The .parquet or .ndjson file to write. Use - for NDJSON on standard output.",
+            help="The .parquet, .ndjson or .csv file to write. Use - for NDJSON on stdout.",
         ),
     ],
     target: Target,
@@ -348,8 +350,8 @@ async def dump(
     path = None if file == "-" else Path(file)
     if path is not None and path.exists() and not overwrite:
         raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
-    if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl"):
-        raise UsageError(f"cannot dump to {file}; use a .parquet or .ndjson file, or - for stdout")
+    if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl", ".csv"):
+        raise UsageError(f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout")
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:
@@ -402,9 +404,12 @@ async def _dump_to(
                 ParquetSink(temporary, selection.exact), connection, counts, selection
             )
         else:
+            from .csv_dump import CsvSink
+
+            sink = CsvSink if path.suffix == ".csv" else NdJsonSink
             with temporary.open("wb") as file:
                 omitted = await _write_dump(
-                    NdJsonSink(file, selection.exact), connection, counts, selection
+                    sink(file, selection.exact), connection, counts, selection
                 )
         temporary.replace(path)
         return omitted

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
+from .csv_dump import EXACT_HEADER, HEADER, dump_row
 from .exits import CommandError, UsageError
 from .inputs import TextSource
 from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
@@ -30,6 +31,13 @@ ROWS_SEARCHED = 20  # how far to search for a header that follows a title
 SECOND_HEADER = (
     "rows equal to the header, perhaps because files were concatenated; they are stored, too"
 )
+# Matches the label of a spreadsheet's row of totals, in the most common languages.
+TOTAL = re.compile(
+    r"\s*((grand |sub)?total[es]?|total (général|general|geral)|totaal|sum(me|ma)?"
+    r"|(gesamt)?ergebnis|gesamt(summe)?|итого|合计|总计|合計)\s*:?\s*",
+    re.IGNORECASE,
+)
+TOTALS = "the last row looks like a spreadsheet's totals; if it is, delete the key {!r}"
 QUOTE_ADVICE = 'write each quote within a cell twice, as in "5"" pipe"'
 ESCAPED = f"a quote is escaped by a backslash; {QUOTE_ADVICE} (in Spark: option('escape', '\"'))"
 NO_HEADER = "; if that is a row, export with a header (in Spark: option('header', True))"
@@ -157,7 +165,7 @@ class CsvSource(TextSource):
 
     def __iter__(self) -> Iterator[BulkInput]:
         csv.field_size_limit(self._bounds.value_bytes)
-        reader = None
+        reader, last = None, None
         try:
             try:
                 reader, heads = self._open()
@@ -177,7 +185,12 @@ class CsvSource(TextSource):
                         self.notes[SECOND_HEADER] += 1
                     if reader.has_quoted_backslashes and self._is_from_spark():
                         self.notes[BACKSLASHES] += 1
-                    yield self._item(f"line {reader.last}", heads, cells)
+                    item = self._item(f"line {reader.last}", heads, cells)
+                    last = (item.key, cells) if isinstance(item, Item) else None
+                    yield item
+            if last and not self._converter.columns.is_dump:
+                if TOTAL.fullmatch(next(filter(None, last[1]))):
+                    self.notes[TOTALS.format(last[0].decode(errors="replace"))] = 0
         except READ_ERRORS as error:
             line = reader.last + 1 if reader else 1
             yield Refusal(f"lines from {line} on", f"cannot be read: {error}")
@@ -191,6 +204,8 @@ class CsvSource(TextSource):
                 return Refusal(where, f"expected {len(heads)} columns, found {len(cells)}")
             cells = [*cells, *[""] * len(heads)][: len(heads)]
         row = dict(zip(heads, cells, strict=True))
+        if self._converter.columns.is_dump:
+            return self._converter.item(where, dump_row(row))
         if "" not in row:
             return self._converter.item(where, row)
         del row[""]
@@ -246,6 +261,9 @@ class CsvSource(TextSource):
             heads = [head.strip() for head in heads]
         heads = [head if head.strip() else "" for head in heads]
         columns.check_unique(heads)
+        if heads in (HEADER, EXACT_HEADER):
+            columns = columns.of_dump(heads == EXACT_HEADER)
+            csv.field_size_limit(self._text.max_line)  # base64 is longer than its value
         self._converter.columns = columns.resolve(heads)
         return reader, heads
 

@@ -29,6 +29,7 @@ from .text_files import (
     TextReader,
     check_encoding,
     check_text,
+    has_tabs,
 )
 
 FORMATS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
@@ -141,6 +142,8 @@ def _source_of(
     kind = FORMATS.get(name) or _detect_format(opened.head)
     if not kind:
         check_text(opened)
+        kind = "tsv" if name == "txt" and has_tabs(opened.head) else None  # as Excel saves text
+    if not kind:
         raise UsageError(
             f"the format of {opened.name} is unknown; name it with --format: ndjson, json, csv, "
             "tsv or parquet"

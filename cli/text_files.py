@@ -224,6 +224,11 @@ def check_text(opened: InputFile) -> None:
         raise UsageError(f"{opened.name} is not a text file but a tar archive; unpack it")
 
 
+def has_tabs(head: bytes) -> bool:
+    """Return whether the first line of a text file contains a tab."""
+    return bool(re.match("[^\r\n]*\t", head.decode(_encoding_of(head) or "utf-8", "ignore")))
+
+
 def check_encoding(name: str) -> None:
     """Raise UsageError unless `name` is a known text encoding."""
     try:

@@ -18,7 +18,7 @@ try:
     from ray.data.block import BlockAccessor, BlockMetadata
 except ImportError as error:  # pandas and numpy are installed only with the extra
     raise ImportError(
-        f"Ray Data cannot be imported ({error}); run `pip install 'dynamo-ray[data]'`"
+        f"Ray Data cannot be imported ({error}); run `pip install 'ray[data]'`"
     ) from error
 
 Read = Callable[[Sequence[int]], Iterator[pa.Table]]

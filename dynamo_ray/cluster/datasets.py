@@ -8,7 +8,9 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequen
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import suppress
 
 import pyarrow as pa
 
@@ -52,20 +54,35 @@ from dynamo_ray.errors import (
     WrongTypeError,
 )
 from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.codecs import Codec, CodecLike
+from dynamo_ray.rows import catalog
+from dynamo_ray.rows.encoding import Unreadable
+from dynamo_ray.rows.column_types import ColumnTypes, types_of
+from dynamo_ray.rows.writing import key_columns, keys_of, row_items, python_cells
+from dynamo_ray.rows.row_codecs import row_encoder
 
+if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
+    from dynamo_ray.rows.reading import TableBuilder
+
+AnyCodec = str | type[Any] | CodecLike[Any]
+# With keys and values, these codecs pass bytes to a resolver, and let pyarrow choose the types.
+BASIC_CODECS = (None, "bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle")
+JSON_ROWS = (None, "json")
+KEY_AND_VALUE = ("key", "value")
 TABLE_ROWS = 4096
 TABLE_BYTES = 8 << 20
 ERROR, LIST = "error", "list"
 BYTES = frozenset(("binary", "large_binary", "binary_view", "fixed_size_binary"))
-TEXT = frozenset(("string", "large_string", "string_view"))
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
     way: Way
-    siblings: str | Resolver
-    codec: str | None
+    siblings: str | Callable[..., Any]
+    codec: AnyCodec | None
     prefix: bytes = b""
+    rows: TableBuilder | None = None  # for whole rows, instead of keys and values
 
     @property
     def decodes(self) -> bool:
@@ -73,7 +90,7 @@ class Reading:
 
     @property
     def schema(self) -> pa.Schema | None:
-        if self.codec is not None:
+        if self.codec is not None or self.rows:
             return None
         value = pa.list_(pa.binary()) if self.siblings == LIST else pa.binary()
         return pa.schema([pa.field("key", pa.binary()), pa.field("value", value)])
@@ -83,8 +100,10 @@ class Reading:
 class Writing:
     way: Way
     columns: tuple[str, str]
-    codec: str | None
+    codec: AnyCodec | None
     options: WriteOptions
+    prefix: bytes = b""
+    key: tuple[str, ...] = ()  # for whole rows, instead of `columns`
 
 
 def read_dataset(
@@ -92,23 +111,29 @@ def read_dataset(
     *,
     address: str | Sequence[str] | None = None,
     token: str | None = None,
-    siblings: str | Resolver = ERROR,
-    codec: str | None = None,
+    siblings: str | Callable[..., Any] = ERROR,
+    codec: AnyCodec | None = None,
     tasks: int | None = None,
     prefix: Key = b"",
+    key: str | Sequence[str] | None = None,
+    schema: pa.Schema | None = None,
 ) -> Any:
-    """Return a Ray Dataset of a cluster's keys and values: columns `key` and `value`, as bytes.
+    """Return a Ray Dataset of a cluster's whole rows, or of its keys and values.
+
+    With `key`, the name of the key column (or several), each value is a row, whose columns have the
+    types that `write_dataset` recorded. `schema` gives the types of any columns, for rows of `load`
+    or of a client. Without `key`, the columns are `key` and `value`, as bytes.
 
     Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes
-    `value` a list, and a resolver merges them. `codec` names a codec that decodes the values.
+    `value` a list, and a resolver merges them. `codec` decodes the values, as for `connect`.
     `prefix` selects the keys that begin with it. `tasks` is the number of read tasks; the default
     is chosen by Ray Data, or is one per CPU if `prefix` is given.
 
     The dataset contains each key once, and includes every write that W nodes acknowledged before
     the read began, even if nodes fail or join. If too few nodes answer to guarantee that,
     UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
-    Errors from a codec or resolver name the key. Needs `pip install 'dynamo-ray[data]'`.
+    Errors from a codec or resolver name the key. Needs `pip install 'ray[data]'`.
 
     A shared set, dict or flag is one encoded value, which `write_dataset` can copy. Any codec but
     "bytes" decodes it into a frozenset, dict or bool. If it is damaged or has a newer format, its
@@ -123,10 +148,16 @@ def read_dataset(
     if tasks is not None and (not isinstance(tasks, Integral) or tasks < 1):
         raise BadRequestError(f"tasks must be an integer of at least 1, not {tasks!r}")
     blocks, key_prefix = None if tasks is None else int(tasks), key_bytes(prefix)
-    way = reachable_way(cluster, address, token)
-    read = Reading(way, siblings, codec, key_prefix)
+    names = _key_names(key)
+    if names and siblings == LIST:
+        raise BadRequestError('a row cannot hold siblings="list"; pass a resolver, or omit key=')
+    if schema is not None and not (names and isinstance(schema, pa.Schema)):
+        raise BadRequestError("schema must be a pyarrow.Schema, and needs key= to read whole rows")
+    read = Reading(way := reachable_way(cluster, address, token), siblings, codec, key_prefix)
     from dynamo_ray.actors.datasets import dataset_of
 
+    if names:
+        read = run_in_thread(_of_rows(read, names, types_of(schema or ())))
     partitions = run_in_thread(_partitions(way))
     return dataset_of(partial(tables, read), partitions, read.schema, blocks, bool(key_prefix))
 
@@ -137,16 +168,22 @@ def write_dataset(
     *,
     address: str | Sequence[str] | None = None,
     token: str | None = None,
-    columns: tuple[str, str] = ("key", "value"),
-    codec: str | None = None,
+    columns: tuple[str, str] = KEY_AND_VALUE,
+    key: str | Sequence[str] | None = None,
+    prefix: Key = b"",
+    codec: AnyCodec | None = None,
     **manner: Any,
 ) -> Tally:
     """Write every row of a Ray Dataset to a cluster; return the counts of objects and bytes.
 
-    `columns` names the key column (text or bytes) and the value column (bytes, or objects for
-    `codec` to encode). `manner` takes the write options ttl_s, w, strict and timeout_s. Existing
-    values are overwritten. If several rows have the same key, any of them may win. Transient errors
-    are retried. If Ray reruns a task whose process died, its rows are written again.
+    With `key`, the name of the key column (or several), each whole row is stored: as JSON, like
+    `dynamo-ray load` does, or encoded by `codec`. The column types are recorded for `read_dataset`.
+    Without `key`, `columns` names the key column and the value column (bytes, or objects for
+    `codec` to encode). Keys such as numbers and dates become text, and `prefix` is put before them.
+
+    `manner` takes the write options ttl_s, w, strict and timeout_s. Existing values are
+    overwritten. If several rows have the same key, any of them may win. Transient errors are
+    retried. If Ray reruns a task whose process died, its rows are written again.
 
     If rows fail, for example because of a null, the others are still written. BatchError then lists
     the first thousand failed keys, and its `results["objects"]` counts the rows written. If the
@@ -157,14 +194,44 @@ def write_dataset(
     if not isinstance(columns, list | tuple) or [*map(type, columns)] != [str, str]:
         raise WrongTypeError(
             'columns must be the names of the key column and the value column, such as ("id",'
-            f' "blob"), not {columns!r}'
+            f' "blob"), not {columns!r}; to store whole rows, pass key="id"'
         )
     columns, options = (columns[0], columns[1]), _options(manner)
-    check_dataset(dataset, columns, codec is not None)
-    writing = Writing(reachable_way(cluster, address, token), columns, codec, options)
+    names, key_prefix = _key_names(key), key_bytes(prefix)
+    if names and columns != KEY_AND_VALUE:
+        raise BadRequestError("pass key= to store whole rows, or columns= for one column, not both")
+    check_dataset(dataset, columns, codec is not None, names)
+    way = reachable_way(cluster, address, token)
+    writing = Writing(way, columns, codec, options, key_prefix, names)
     from dynamo_ray.actors.datasets import write_to
 
+    if names:
+        run_in_thread(_forget_unused_types(writing))
     return sum_counts(write_to(dataset, partial(write_tables, writing)))
+
+
+def _key_names(key: Any) -> tuple[str, ...]:
+    names = tuple(key) if isinstance(key, list | tuple) else (key,)
+    if key is not None and not (names and all(isinstance(name, str) for name in names)):
+        raise WrongTypeError(f"key must be the name of a column, or a list of names, not {key!r}")
+    return () if key is None else tuple(dict.fromkeys(names))
+
+
+async def _forget_unused_types(writing: Writing) -> None:
+    async with await open_async(writing.way) as client:
+        await catalog.forget_if_unused(client, writing.prefix)
+
+
+async def _of_rows(read: Reading, key: tuple[str, ...], given: ColumnTypes) -> Reading:
+    from dynamo_ray.rows.reading import TableBuilder, json_row
+
+    is_json = read.codec in JSON_ROWS
+    async with await open_async(read.way) as client:
+        recorded, prefixes = await catalog.recorded(client, read.prefix, key, is_json)
+    selects = not isinstance(read.codec, str | None)
+    rows = TableBuilder(key, prefixes, is_json, recorded, given, selects)
+    codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
+    return replace(read, rows=rows, codec=codec)
 
 
 def sum_counts(parts: Iterable[Tally]) -> Tally:
@@ -194,6 +261,8 @@ def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
     async def write() -> Tally:
         client = await open_async(writing.way)
         try:
+            if writing.key:
+                return await _write_rows(client, writing, given)
             items = _items(writing, given)
             return await write_all(client, items, writing.options, lambda tally: None)
         finally:
@@ -202,6 +271,35 @@ def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
     tally = asyncio.run(write())
     if tally.stopped is not None:
         raise _batch_error(tally) from tally.stopped
+    return tally
+
+
+async def _write_rows(client: AsyncClient, writing: Writing, given: Iterable[pa.Table]) -> Tally:
+    key, prefix, is_json = writing.key, writing.prefix, writing.codec in JSON_ROWS
+    encode = None if is_json else row_encoder(writing.codec, key)
+    recorded: list[ColumnTypes] = []
+
+    async def parts() -> AsyncIterator[Iterable[Item | Failure]]:
+        for table in filter(len, given):
+            names = table.column_names
+            try:
+                if problem := missing_column("row", names, key_columns(key, names)):
+                    raise WrongTypeError(problem)
+                # The types go first, so that no row is ever stored without them.
+                if (types := types_of(table.schema)) not in recorded:
+                    await catalog.record(client, prefix, types, is_json)
+                    recorded.append(types)
+            except WrongTypeError as error:
+                for batch in table.to_batches(TABLE_ROWS):
+                    keys = keys_of(batch, key, prefix)
+                    yield [Failure(one if type(one) is bytes else None, error) for one in keys]
+            else:
+                yield row_items(table, key, prefix, encode)
+
+    tally = await write_all(client, parts(), writing.options, lambda tally: None)
+    # Another job may have deleted the types, if it found no rows yet.
+    for types in recorded if tally.stopped is None else ():
+        await catalog.record(client, prefix, types, is_json)
     return tally
 
 
@@ -228,10 +326,11 @@ def _options(given: dict[str, Any]) -> WriteOptions:
     return replace(options, strict=bool_of("strict", options.strict))
 
 
-def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> None:
+def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool, key: Sequence[str] = ()) -> None:
     """Raise BadRequestError unless `dataset` is a Ray Dataset with usable key and value `columns`.
 
-    Keys must be text or bytes. Values must be bytes, unless a codec will encode them (`is_coded`).
+    Values must be bytes, unless a codec will encode them (`is_coded`). For whole rows, only the
+    columns of the `key` are checked.
     """
     if not hasattr(dataset, "write_datasink"):
         raise WrongTypeError(
@@ -241,16 +340,11 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
     schema = dataset.schema(fetch_if_missing=False)
     if schema is None:
         return
-    if problem := missing_column("dataset", schema.names, columns):
-        raise BadRequestError(problem)
-    types = dict(zip(schema.names, schema.types, strict=True))
-    key, value = (types[name] for name in columns)
-    if _is_wrong_type(key, BYTES | TEXT):
-        raise WrongTypeError(
-            f"the key column {columns[0]!r} has type {key}, but keys must be text or bytes;"
-            " convert the column"
-        )
-    if not is_coded and _is_wrong_type(value, BYTES):
+    wanted = key_columns(key, schema.names) or columns
+    if problem := missing_column("dataset", schema.names, wanted):
+        raise BadRequestError(problem + "; to store whole rows, pass key=" * (not key))
+    value = dict(zip(schema.names, schema.types, strict=True)).get(columns[1])
+    if not (key or is_coded) and _is_wrong_type(value, BYTES):
         raise WrongTypeError(
             f"the value column {columns[1]!r} has type {value}, but values must be bytes; convert"
             " the column, or pass codec= to encode it"
@@ -286,6 +380,8 @@ async def _partitions(way: Way) -> int:
 
 
 async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
+    if read.codec is not None and read.codec not in BASIC_CODECS:
+        read = replace(read, codec=codec_named(read.codec))  # once, not for each value
     client = await open_async(read.way, members_only=True)
     try:
         async with open_reader(client.session, credentials_of(read.way.token or "")) as reader:
@@ -321,7 +417,7 @@ def _values(read: Reading, key: bytes, siblings: Sequence[Sibling], shared: int)
     return [_value(read, key, siblings)]
 
 
-def _decoded(codec: str, value: Any) -> Any:
+def _decoded(codec: AnyCodec, value: Any) -> Any:
     if not (isinstance(value, bytes) and is_shared(value)):
         return codec_named(codec).decode(value)
     try:
@@ -337,6 +433,8 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
             return [decode(one.value) for one in siblings]
         if len(siblings) == 1:
             return decode(siblings[0].value)
+        if callable(read.siblings) and (read.rows or read.codec not in BASIC_CODECS):
+            return read.siblings([one._replace(value=decode(one.value)) for one in siblings])
         if callable(read.siblings):
             merged: Any = read.siblings(siblings)
             # Some codecs, such as JSON, can also decode text.
@@ -351,6 +449,8 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
 
 
 def _table(read: Reading, keys: list[bytes], values: list[Any], has_shared: bool) -> pa.Table:
+    if read.rows:
+        return read.rows.table(keys, values)
     if read.schema is not None:
         return pa.table([pa.array(keys, pa.binary()), values], schema=read.schema)
     if has_shared and read.decodes:
@@ -358,18 +458,24 @@ def _table(read: Reading, keys: list[bytes], values: list[Any], has_shared: bool
         from dynamo_ray.actors.object_column import object_column
 
         return pa.table({"key": pa.array(keys, pa.binary()), "value": object_column(values)})
-    return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
+    if read.codec in BASIC_CODECS:
+        with suppress(pa.ArrowException, OverflowError):
+            return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
+    from dynamo_ray.rows.arrays import inferred_array
+
+    return pa.table({"key": pa.array(keys, pa.binary()), "value": inferred_array(values)})
 
 
 def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
     key_column, value_column = writing.columns
-    encode = codec_named(writing.codec).encode if writing.codec is not None else value_bytes
+    encode = row_encoder(writing.codec) if writing.codec is not None else value_bytes
     previous = None
     for table in given:
         # Blocks can have different schemas, so each one is checked.
         problem = missing_column("row", table.column_names, writing.columns)
         for batch in table.to_batches(TABLE_ROWS):
-            keys, values = _cells(batch, key_column), _cells(batch, value_column)
+            keys = keys_of(batch, [key_column], writing.prefix, may_be_empty=True)
+            values = _cells(batch, value_column, writing.codec)
             for key, value in zip(keys, values, strict=True):
                 item = _item(key, value, encode, problem)
                 if isinstance(item, Item) and is_shared(item.value):
@@ -379,30 +485,29 @@ def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failu
                 yield item
 
 
-def _cells(batch: pa.RecordBatch, column: str) -> list[Any]:
-    has_column = column in batch.schema.names
-    return list(batch[column].to_pylist()) if has_column else [None] * batch.num_rows
+def _cells(batch: pa.RecordBatch, column: str, codec: AnyCodec | None) -> list[Any]:
+    if column not in batch.schema.names:
+        return [None] * batch.num_rows
+    array = batch[column]
+    return list(array.to_pylist()) if codec in BASIC_CODECS else python_cells(column, array)
 
 
-def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) -> Item | Failure:
-    coded = None
+def _item(
+    key: bytes | DynamoError, value: Any, encode: Callable[[Any], bytes], problem: str
+) -> Item | Failure:
     try:
-        if key is not None:
-            coded = key_bytes(key)
-        if problem:
-            raise BadRequestError(problem)
-        if coded is None:
-            raise WrongTypeError(
-                "a row of the dataset has a null key; drop the row, or set its key"
-            )
+        if problem or type(value) is Unreadable:
+            raise BadRequestError(problem or value.why)
+        if isinstance(key, DynamoError):
+            raise key
         if value is None and encode is value_bytes:
             raise WrongTypeError(
-                f"the dataset's row with key {coded[:100]!r} has a null value; drop the row, or"
+                f"the dataset's row with key {key[:100]!r} has a null value; drop the row, or"
                 " set its value to bytes"
             )
-        return Item(coded, encode(value))
+        return Item(key, encode(value))
     except DynamoError as error:
-        return Failure(coded, error)
+        return Failure(key if isinstance(key, bytes) else None, error)
 
 
 def _is_readable(shared: bytes) -> bool:

@@ -46,21 +46,22 @@ async def forget_if_unused(client: AsyncClient, prefix: bytes) -> None:
 
 async def recorded(
     client: AsyncClient, prefix: bytes, key: Sequence[str], is_json: bool
-) -> ColumnTypes:
-    """Return the types of the rows that begin with `prefix`.
+) -> tuple[ColumnTypes, tuple[bytes, ...]]:
+    """Return the types of the rows that begin with `prefix`, and the prefixes of their tables.
 
     They may have been written with longer prefixes, or with a shorter one. Such types count only
     if they include the `key` columns, because they may be those of another table.
     """
     own = COLUMNS_PREFIX + prefix
 
-    async def read() -> ColumnTypes:
+    async def read() -> tuple[ColumnTypes, tuple[bytes, ...]]:
         stored = {name: found.value async for name, found in client.exact.scan(own)}
         if own not in stored and prefix:
             shorter = [own[:-cut] for cut in range(1, len(prefix) + 1)]
             above = await client.exact.get_many(shorter)
             stored.update([(name, above[name].value) for name in shorter if above[name].found][:1])
         every: ColumnTypes = {}
+        prefixes: tuple[bytes, ...] = ()
         for name, value in stored.items():
             columns = _decoded(name, value)
             if name == own or (
@@ -68,7 +69,8 @@ async def recorded(
                 and await _has_rows(client, name.removeprefix(COLUMNS_PREFIX))
             ):
                 every = merged(every, columns, is_json)
-        return every
+                prefixes += (name.removeprefix(COLUMNS_PREFIX),)
+        return every, prefixes if prefix.startswith(prefixes) else (*prefixes, prefix)
 
     return await _retried(read)
 
@@ -96,7 +98,7 @@ async def _retried(call: Callable[[], Awaitable[T]]) -> T:
         try:
             return await call()
         except DynamoError as error:
-            is_temporary = error.retryable or isinstance(error, ConditionFailedError | TimeoutError)
+            is_temporary = error.retryable or isinstance(error, ConditionFailedError)
             if not is_temporary or now() > deadline:
                 raise
         await asyncio.sleep(RETRY_FIRST_S)

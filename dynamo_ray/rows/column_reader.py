@@ -98,9 +98,9 @@ class ColumnReader:
             return self._struct(kind)
         if types.is_map(kind):
             pair = pa.struct([kind.key_field, kind.item_field])
-            return partial(_lists, self._then(self._struct(pair), lambda one: tuple(one.values())))
+            return partial(read_lists, self._then(self._struct(pair), lambda one: tuple(one.values())))
         if kind.num_fields:
-            return partial(_lists, self._reader(kind.value_field))
+            return partial(read_lists, self._reader(kind.value_field))
         return self._primitive(kind, next(self._leaves))
 
     def _struct(self, kind: pa.StructType) -> Reader:
@@ -115,7 +115,7 @@ class ColumnReader:
             rows = zip(*(reader(one, other) for reader, one, other in parts), strict=True)
             cells = rows if names else [()] * len(array)
             structs = (dict(zip(names, row, strict=True)) for row in cells)
-            return _masked(array, (one if len(one) == len(names) else repeated for one in structs))
+            return masked(array, (one if len(one) == len(names) else repeated for one in structs))
 
         return read
 
@@ -283,18 +283,18 @@ def _int96(array: pa.Array, coarse: pa.Array) -> list[Any]:
     ]
 
 
-def _lists(read: Reader, array: pa.Array, coarse: pa.Array) -> list[Any]:
+def read_lists(read: Reader, array: pa.Array, coarse: pa.Array) -> list[Any]:
     if types.is_map(array.type):
         pairs = (pa.ListArray.from_arrays(one.offsets, one.values) for one in (array, coarse))
-        return _masked(array, iter(_lists(read, *pairs)))
+        return masked(array, iter(read_lists(read, *pairs)))
     values = read(array.flatten(), coarse.flatten())
     ends = [0]
     for length in pc.list_value_length(array).to_pylist():
         ends.append(ends[-1] + (length or 0))
-    return _masked(array, (values[start:end] for start, end in pairwise(ends)))
+    return masked(array, (values[start:end] for start, end in pairwise(ends)))
 
 
-def _masked(array: pa.Array, values: Iterator[Any]) -> list[Any]:
+def masked(array: pa.Array, values: Iterator[Any]) -> list[Any]:
     if not array.null_count:
         return list(values)
     are_valid = array.is_valid().to_pylist()

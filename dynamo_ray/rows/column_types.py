@@ -30,6 +30,7 @@ LISTS = ("fixed_size_list", "list", "large_list")
 TENSORS = ("tensor", "arrow_tensor", "ragged_tensor")
 UNITS = ("s", "ms", "us", "ns")
 DECIMAL_DIGITS = 76
+PICKLED = "ray.data.arrow_pickled_object"
 
 
 def types_of(schema: pa.Schema) -> ColumnTypes:
@@ -85,7 +86,7 @@ def _inner(kind: pa.DataType) -> ColumnType:
 def _extension(kind: pa.BaseExtensionType) -> ColumnType:
     storage = kind.storage_type
     match kind.extension_name:
-        case "ray.data.arrow_pickled_object":
+        case name if name == PICKLED:
             return OBJECT
         case "ray.data.arrow_tensor" | "ray.data.arrow_tensor_v2":
             return ["tensor", _inner(storage.value_type), list(kind.shape)]

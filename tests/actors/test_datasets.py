@@ -45,7 +45,7 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
     with pytest.raises(ValueError, match="This happened at the key b'"):
         dynamo_ray.read_dataset(**by_address, siblings="list", codec="arrow", tasks=2).take_all()
 
-    with pytest.raises(dynamo_ray.WrongTypeError, match="the key column 'id' has type int64"):
+    with pytest.raises(dynamo_ray.WrongTypeError, match="the value column 'id' has type int64"):
         dynamo_ray.write_dataset(ray.data.range(3), cluster.name, columns=("id", "id"))
 
     large = ray.data.from_items([{"key": "dataset:large", "value": b"x" * (2 << 20)}])

@@ -160,7 +160,7 @@ def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
         ({"key": ["b", "c"]}, {b"b", b"c"}, "the row has no column 'value'; it has key"),
         ({"key": ["b", "c"], "value": [1, 2]}, {b"b", b"c"}, "a value must be bytes, not int"),
         ({"value": [b"2", b"3"]}, {None}, "the row has no column 'key'; it has value"),
-        ({"key": [2, 3], "value": [b"2", b"3"]}, {None}, "a key must be str or bytes, not int"),
+        ({"key": [None, np.nan], "value": [b"2", b"3"]}, {None}, "the row has no value in"),
     ],
 )
 def test_a_block_that_cannot_be_written_fails_alone(
@@ -234,7 +234,9 @@ FINE = Dataset({"key": pa.string(), "value": pa.binary(), "n": pa.int64()})
         (FINE, {"strict": "no"}, "strict must be True or False"),
         (FINE, {"columns": "id"}, "columns must be the names"),
         (FINE, {"columns": ("id", "value")}, "no column 'id'; it has key, value, n"),
-        (FINE, {"columns": ("n", "value")}, "'n' has type int64, but keys must be text"),
+        (FINE, {"key": "id"}, "no column 'id'; it has key, value, n$"),
+        (FINE, {"key": []}, "key must be the name of a column"),
+        (FINE, {"key": "n", "columns": ("n", "value")}, "not both"),
         (FINE, {"columns": ("key", "n")}, "'n' has type int64, but values must be bytes"),
         (FINE, {"columns": ("value", "key")}, "'key' has type string, but values must be"),
     ],

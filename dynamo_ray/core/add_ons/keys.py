@@ -2,6 +2,7 @@
 
     first_seen   dynamo-ray:first-seen:…                               core/first_seen/keys.py
     Redis        dynamo-ray:script:SHA1                                redis/scripts.py
+    datasets     dynamo-ray:columns:PREFIX                             rows/catalog.py
     LangGraph    PREFIX/head/THREAD, PREFIX/turn/THREAD[/RUN],         langgraph/layout.py
                  PREFIX/data/THREAD/AREA/…, PREFIX/item/…/!NAME,
                  PREFIX/piece/HASH/VERSION/NAME/INDEX
@@ -18,6 +19,7 @@ from dynamo_ray.core.first_seen.keys import ID_PREFIX, LOG_PREFIX, PREFIX
 
 SETS_PREFIX = PREFIX
 SCRIPTS_PREFIX = b"dynamo-ray:script:"
+COLUMNS_PREFIX = b"dynamo-ray:columns:"
 TURN_MARK = "dynamo-ray:turn:"  # begins the value of a turn's lease
 # LangGraph lists the keys under these, and would fail on those of another program.
 RESERVED = tuple(b"langgraph/%b/" % kind for kind in b"head turn data item piece".split())

@@ -5,13 +5,13 @@ Redis clients may read them by name, but can neither list nor change them.
 
 from __future__ import annotations
 
-from dynamo_ray.core.add_ons.keys import AMBIGUOUS, RESERVED, SETS_PREFIX, is_value_of, kind_of
+from dynamo_ray.core.add_ons.keys import COLUMNS_PREFIX, AMBIGUOUS, RESERVED, SETS_PREFIX, is_value_of, kind_of
 
 PROTECTED = (
     "NOPERM dynamo_ray keeps this key for itself, as for first_seen or LangGraph, so Redis clients"
     " cannot change it; use another key, or the Python interface"
 )
-_ALL_OWN = SETS_PREFIX, *RESERVED
+_ALL_OWN = SETS_PREFIX, COLUMNS_PREFIX, *RESERVED
 
 
 def is_own(key: bytes) -> bool:

@@ -1,0 +1,142 @@
+"""Converts stored rows to the Arrow tables that `read_dataset` returns."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from dynamo_ray.actors.object_column import object_column
+from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.rows.arrays import MISMATCH, inferred_array, typed_array
+from dynamo_ray.rows.column_types import (
+    BYTES,
+    FLOATS,
+    INTEGERS,
+    NULL,
+    TEXT,
+    ColumnType,
+    ColumnTypes,
+    is_plain,
+    shown,
+)
+from dynamo_ray.rows.encoding import lookup
+from dynamo_ray.rows.writing import python_cells
+
+KEY_FIELD = rb"((?:[^:\\]|\\.)*):"
+
+
+def json_row(data: bytes) -> Any:
+    """Decode a row of JSON. A number with more digits than a float has becomes a Decimal."""
+    try:
+        return _DECODER.decode(data.decode())
+    except ValueError as error:
+        raise WrongTypeError(
+            f"the value is not JSON ({error}); pass the codec that wrote it, or a longer prefix"
+        ) from None
+
+
+def _number(text: str) -> float | Decimal:
+    number = float(text)
+    usual = repr(number)
+    is_kept = usual == text or Decimal(text) == Decimal(usual)
+    return number if is_kept else Decimal(text)
+
+
+_DECODER = json.JSONDecoder(parse_float=_number)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TableBuilder:
+    """Builds tables of whole rows. Columns without a known type get one from their values."""
+
+    key: tuple[str, ...]
+    prefixes: tuple[bytes, ...]  # those with which the rows were written
+    is_json: bool
+    recorded: ColumnTypes
+    given: ColumnTypes  # by the caller, in place of the recorded ones
+    selects: bool  # whether the codec may skip columns, which then must not seem to be null
+
+    def table(self, keys: list[bytes], values: list[Any]) -> pa.Table:
+        rows = [self._row(key, value) for key, value in zip(keys, values, strict=True)]
+        present = dict.fromkeys(name for row in rows for name in row)
+        known = [one for one in self.recorded | self.given if one in present or not self.selects]
+        names = dict.fromkeys(known) | present
+        return pa.table({n: self._column(n, keys, [row.get(n) for row in rows]) for n in names})
+
+    def _row(self, key: bytes, value: Any) -> dict[str, Any]:
+        row = value
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            row = dataclasses.asdict(value)
+        elif hasattr(value, "model_dump"):
+            row = value.model_dump()
+        if not isinstance(row, dict) or set(map(type, row)) - {str}:
+            raise WrongTypeError(
+                f"the value of the key {key[:100]!r} is a {type(value).__name__}, not a row with"
+                " named columns; pass a longer prefix, or omit key= to read keys and values"
+            )
+        if all(lookup(row, name) is not None for name in self.key):
+            return row
+        return self._key_cells(key) | row
+
+    def _key_cells(self, key: bytes) -> dict[str, Any]:
+        """Return the key columns of a row that does not hold them itself."""
+        pattern = KEY_FIELD * (len(self.key) - 1) + b"(.*)"
+        start = max(len(one) for one in self.prefixes if key.startswith(one))
+        if not (found := re.fullmatch(pattern, key[start:], re.DOTALL)):
+            raise WrongTypeError(
+                f"neither the key {key[:100]!r} nor its value has all of {', '.join(self.key)};"
+                " check key= and prefix="
+            )
+        *first, last = found.groups()
+        parts = [*(re.sub(rb"\\([:\\])", rb"\1", one) for one in first), last]
+        return {name: self._key_cell(name, one) for name, one in zip(self.key, parts, strict=True)}
+
+    def _key_cell(self, name: str, part: bytes) -> Any:
+        kind = self.given.get(name) or self.recorded.get(name, NULL)
+        cell: bytes | str = part
+        with suppress(*MISMATCH):
+            if kind[0] not in BYTES:
+                cell = part.decode()
+                return python_cells(name, typed_array(kind, [_from_text(kind, cell)], True))[0]
+        return cell
+
+    def _column(self, name: str, keys: list[bytes], values: list[Any]) -> pa.Array:
+        kind = self.given.get(name) or self.recorded.get(name, NULL)
+        if kind == NULL:
+            return inferred_array(values)
+        if name in self.given and self.is_json:
+            values = [_from_text(kind, one) for one in values]
+        try:
+            return typed_array(kind, values, self.is_json)
+        except MISMATCH:
+            if name not in self.given and (is_plain(kind) or not self.is_json):
+                return object_column(values)  # these values need no type to be right
+            for key, value in zip(keys, values, strict=True):
+                try:
+                    typed_array(kind, [value], self.is_json)
+                except MISMATCH:
+                    raise WrongTypeError(
+                        f"the key {key[:100]!r} has {value!r:.100} in the column {name!r}, which"
+                        f" does not fit {shown(kind)}; correct it, or give another type in schema="
+                    ) from None
+            raise
+
+
+def _from_text(kind: ColumnType, cell: Any) -> Any:
+    """Return what text stands for in a column of this type: a cell of CSV, or a part of a key."""
+    if kind[0] == "dictionary":
+        return _from_text(kind[1], cell)
+    if type(cell) is Decimal and kind[0] == "double":  # such as 0.10000000000000001
+        return float(cell) if Decimal(f"{float(cell):.17g}") == cell else cell
+    if type(cell) is not str or kind[0] in (*TEXT, *BYTES, "object", "null"):
+        return cell
+    if kind[0] in (*INTEGERS, *FLOATS, "bool"):
+        with suppress(ValueError):
+            return _DECODER.decode(cell.lower() if kind[0] == "bool" else cell)
+    return cell or None
