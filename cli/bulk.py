@@ -22,8 +22,8 @@ from .distinct import DuplicateCounter
 from .escaping import json_text
 from .exits import CommandError, Exit, UsageError, exit_status_of
 from .options import EXACT, IF_ABSENT, JSON, TTL, Quorum, Target, W, flag, key_bytes, option
-from .shared import readable_contents
 from .reach import Connection, connected
+from .shared import _shown
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
@@ -311,7 +311,6 @@ class NdJsonSink:
             self._line(
                 {**render.named("key", row["key"]), **render.named("value", row["value"])}
                 | {name: field for name, field in row.items() if name not in ("key", "value")}
-                | readable_contents(row["value"])
             )
 
     def close(self) -> None:
@@ -351,7 +350,9 @@ async def dump(
     if path is not None and path.exists() and not overwrite:
         raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
     if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl", ".csv"):
-        raise UsageError(f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout")
+        raise UsageError(
+            f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout"
+        )
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:
@@ -473,6 +474,7 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
 
 def _dump_rows(value_bytes: int, page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
     from dynamo_ray.client.results import shown_at
+    from dynamo_ray.core.crdt.header import is_shared
 
     now_ms = time.time_ns() // 1_000_000
     rows = []
@@ -489,6 +491,11 @@ def _dump_rows(value_bytes: int, page: sweep.Rows, counts: dict[str, int]) -> li
             }
             for position, sibling in enumerate(siblings)
         ]
+        if len(siblings) == 1 and is_shared(siblings[0].value):
+            shown = _shown(siblings[0])
+            # With longer contents, the line could exceed what `load` reads.
+            if shown.type_name and len(shown.text) <= 2 * value_bytes:
+                rows[-1]["contents"] = shown.contents
         counts["keys"] += bool(siblings)
         counts["bytes"] += sum(len(one.value) for one in siblings)
     counts["values"] += len(rows)

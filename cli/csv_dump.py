@@ -8,7 +8,6 @@ import io
 from typing import Any, BinaryIO
 
 from .escaping import json_text
-from .shared import readable_contents
 
 HEADER = "key value key_base64 value_base64 sibling siblings wall_ms contents".split()
 EXACT_HEADER = [*HEADER[:4], "version", "expiry_ms"]
@@ -19,15 +18,15 @@ class CsvSink:
 
     def __init__(self, file: BinaryIO, exact: bool) -> None:
         # Without the byte-order mark, Excel would not read UTF-8.
-        self._file, self._exact = io.TextIOWrapper(file, "utf-8-sig", newline=""), exact
+        self._file = io.TextIOWrapper(file, "utf-8-sig", newline="")
         self._writer = csv.DictWriter(self._file, EXACT_HEADER if exact else HEADER)
         self._writer.writeheader()
 
     def write(self, rows: list[dict[str, Any]]) -> None:
         for row in rows:
             cells = row | _cells("key", row["key"]) | _cells("value", row["value"])
-            if not self._exact:
-                cells |= {n: json_text(one) for n, one in readable_contents(row["value"]).items()}
+            if "contents" in row:
+                cells["contents"] = json_text(row["contents"])
             self._writer.writerow(cells)
 
     def close(self) -> None:

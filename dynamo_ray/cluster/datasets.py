@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Callable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import suppress
 
 import pyarrow as pa
 
 from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import (
     MAX_REFUSALS,
     RETRY_FOR_S,
@@ -44,6 +51,7 @@ from dynamo_ray.cluster.connecting import (
     run_in_thread,
     with_address,
 )
+from dynamo_ray.codecs import CodecLike
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.errors import (
@@ -53,14 +61,12 @@ from dynamo_ray.errors import (
     DynamoError,
     WrongTypeError,
 )
-from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes
-from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.codecs import Codec, CodecLike
+from dynamo_ray.resolvers import Sibling, resolved_bytes
 from dynamo_ray.rows import catalog
-from dynamo_ray.rows.encoding import Unreadable
 from dynamo_ray.rows.column_types import ColumnTypes, types_of
-from dynamo_ray.rows.writing import key_columns, keys_of, row_items, python_cells
+from dynamo_ray.rows.encoding import Unreadable
 from dynamo_ray.rows.row_codecs import row_encoder
+from dynamo_ray.rows.writing import key_columns, keys_of, python_cells, row_items
 
 if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
     from dynamo_ray.rows.reading import TableBuilder
@@ -326,7 +332,9 @@ def _options(given: dict[str, Any]) -> WriteOptions:
     return replace(options, strict=bool_of("strict", options.strict))
 
 
-def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool, key: Sequence[str] = ()) -> None:
+def check_dataset(
+    dataset: Any, columns: tuple[str, str], is_coded: bool, key: Sequence[str] = ()
+) -> None:
     """Raise BadRequestError unless `dataset` is a Ray Dataset with usable key and value `columns`.
 
     Values must be bytes, unless a codec will encode them (`is_coded`). For whole rows, only the

@@ -102,7 +102,9 @@ def _scalars(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
         return pa.array(parsed(lambda text: base64.b64decode(text, validate=True), bytes), arrow)
     if name in ("date32", "date64"):
         return pa.array(parsed(date.fromisoformat, date), arrow)
-    return pa.array(_only(values, int if name in INTEGERS else str if name in TEXT else bool), arrow)
+    return pa.array(
+        _only(values, int if name in INTEGERS else str if name in TEXT else bool), arrow
+    )
 
 
 def _only(values: list[Any], *classes: type) -> list[Any]:

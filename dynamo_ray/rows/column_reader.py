@@ -98,7 +98,9 @@ class ColumnReader:
             return self._struct(kind)
         if types.is_map(kind):
             pair = pa.struct([kind.key_field, kind.item_field])
-            return partial(read_lists, self._then(self._struct(pair), lambda one: tuple(one.values())))
+            return partial(
+                read_lists, self._then(self._struct(pair), lambda one: tuple(one.values()))
+            )
         if kind.num_fields:
             return partial(read_lists, self._reader(kind.value_field))
         return self._primitive(kind, next(self._leaves))

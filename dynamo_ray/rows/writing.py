@@ -7,19 +7,16 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
 from itertools import repeat
 from typing import Any
 from uuid import UUID
 
-import numpy as np
 import pyarrow as pa
 
 from dynamo_ray.client.bulk_write import Failure, Item
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
-from dynamo_ray.rows import times
 from dynamo_ray.rows.column_reader import ColumnReader, Leaf, masked, read_lists
-from dynamo_ray.rows.column_types import PICKLED, LISTS, OBJECT, ColumnType, described, is_plain
+from dynamo_ray.rows.column_types import LISTS, PICKLED, ColumnType, described
 from dynamo_ray.rows.encoding import UNUSUAL_KEYS, RowEncoder, Unreadable
 from dynamo_ray.rows.parquet_metadata import WriterMetadata
 
@@ -30,10 +27,14 @@ NULL_KEY = "drop the row, or set its key"
 def key_columns(key: Sequence[str], names: Sequence[str]) -> list[str]:
     """Return the columns that hold the fields of a key, which may be paths such as `user.id`."""
     heads = (one.partition(".")[0] for one in key)
-    return [h if one not in names and h in names else one for one, h in zip(key, heads, strict=True)]
+    return [
+        h if one not in names and h in names else one for one, h in zip(key, heads, strict=True)
+    ]
 
 
-def keys_of(batch: pa.RecordBatch, key: Sequence[str], prefix: bytes, may_be_empty: bool = False) -> list[bytes | DynamoError]:
+def keys_of(
+    batch: pa.RecordBatch, key: Sequence[str], prefix: bytes, may_be_empty: bool = False
+) -> list[bytes | DynamoError]:
     """Return each row's key as `load` makes it, or the reason why it has none."""
     names = [name for name in key_columns(key, batch.schema.names) if name in batch.schema.names]
     columns = {name: _json_cells(name, batch[name], is_key=True) for name in names}
@@ -120,7 +121,9 @@ def _python_values(kind: ColumnType, array: pa.Array) -> list[Any]:
             return [pairs and [tuple(one.values()) for one in pairs] for pairs in lists]
         return lists
     if name == "struct" and kind[1]:
-        parts = [_python_values(*one) for one in zip(kind[1].values(), array.flatten(), strict=True)]
+        parts = [
+            _python_values(*one) for one in zip(kind[1].values(), array.flatten(), strict=True)
+        ]
         rows = zip(*parts, strict=True)
         return masked(array, (dict(zip(kind[1], row, strict=True)) for row in rows))
     if name in ("tensor", "arrow_tensor"):

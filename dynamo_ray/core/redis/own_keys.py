@@ -5,7 +5,14 @@ Redis clients may read them by name, but can neither list nor change them.
 
 from __future__ import annotations
 
-from dynamo_ray.core.add_ons.keys import COLUMNS_PREFIX, AMBIGUOUS, RESERVED, SETS_PREFIX, is_value_of, kind_of
+from dynamo_ray.core.add_ons.keys import (
+    AMBIGUOUS,
+    COLUMNS_PREFIX,
+    RESERVED,
+    SETS_PREFIX,
+    is_value_of,
+    kind_of,
+)
 
 PROTECTED = (
     "NOPERM dynamo_ray keeps this key for itself, as for first_seen or LangGraph, so Redis clients"
