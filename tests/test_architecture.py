@@ -97,7 +97,7 @@ EXTERNAL: dict[str, set[str]] = {
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
-    "numpy": {"codecs"},
+    "numpy": {"rows", "codecs"},
     "pydantic": {"codecs"},
     "greenlet": {"virtual"},
     "lupa": {"redis"},

@@ -65,7 +65,7 @@ from dynamo_ray.resolvers import Sibling, resolved_bytes
 from dynamo_ray.rows import catalog
 from dynamo_ray.rows.column_types import ColumnTypes, types_of
 from dynamo_ray.rows.encoding import Unreadable
-from dynamo_ray.rows.row_codecs import row_encoder
+from dynamo_ray.rows.row_codecs import row_converter, row_encoder
 from dynamo_ray.rows.writing import key_columns, keys_of, python_cells, row_items
 
 if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
@@ -149,8 +149,7 @@ def read_dataset(
         raise BadRequestError(
             f'siblings must be "error", "list" or a resolver function, not {siblings!r}'
         )
-    if codec is not None:
-        codec_named(codec)
+    codec = _resolved(codec)
     if tasks is not None and (not isinstance(tasks, Integral) or tasks < 1):
         raise BadRequestError(f"tasks must be an integer of at least 1, not {tasks!r}")
     blocks, key_prefix = None if tasks is None else int(tasks), key_bytes(prefix)
@@ -195,8 +194,7 @@ def write_dataset(
     the first thousand failed keys, and its `results["objects"]` counts the rows written. If the
     cluster accepts nothing for 20 s, BatchError is raised and the remaining rows are skipped.
     """
-    if codec is not None:
-        codec_named(codec)
+    codec = _resolved(codec)
     if not isinstance(columns, list | tuple) or [*map(type, columns)] != [str, str]:
         raise WrongTypeError(
             'columns must be the names of the key column and the value column, such as ("id",'
@@ -214,6 +212,14 @@ def write_dataset(
     if names:
         run_in_thread(_forget_unused_types(writing))
     return sum_counts(write_to(dataset, partial(write_tables, writing)))
+
+
+def _resolved(codec: AnyCodec | None) -> AnyCodec | None:
+    """Return the name of a basic codec, or else the Codec. Tasks may not resolve annotations."""
+    if codec is None:
+        return None
+    found = codec_named(codec)
+    return found.name if found.name in BASIC_CODECS and found == codec_named(found.name) else found
 
 
 def _key_names(key: Any) -> tuple[str, ...]:
@@ -234,9 +240,8 @@ async def _of_rows(read: Reading, key: tuple[str, ...], given: ColumnTypes) -> R
     is_json = read.codec in JSON_ROWS
     async with await open_async(read.way) as client:
         recorded, prefixes = await catalog.recorded(client, read.prefix, key, is_json)
-    selects = not isinstance(read.codec, str | None)
-    rows = TableBuilder(key, prefixes, is_json, recorded, given, selects)
     codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
+    rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec))
     return replace(read, rows=rows, codec=codec)
 
 
@@ -388,8 +393,6 @@ async def _partitions(way: Way) -> int:
 
 
 async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
-    if read.codec is not None and read.codec not in BASIC_CODECS:
-        read = replace(read, codec=codec_named(read.codec))  # once, not for each value
     client = await open_async(read.way, members_only=True)
     try:
         async with open_reader(client.session, credentials_of(read.way.token or "")) as reader:
@@ -442,6 +445,8 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
         if len(siblings) == 1:
             return decode(siblings[0].value)
         if callable(read.siblings) and (read.rows or read.codec not in BASIC_CODECS):
+            if len({one.value for one in siblings}) == 1:
+                return decode(siblings[0].value)
             return read.siblings([one._replace(value=decode(one.value)) for one in siblings])
         if callable(read.siblings):
             merged: Any = read.siblings(siblings)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -60,21 +61,18 @@ class TableBuilder:
     is_json: bool
     recorded: ColumnTypes
     given: ColumnTypes  # by the caller, in place of the recorded ones
-    selects: bool  # whether the codec may skip columns, which then must not seem to be null
+    to_dict: Callable[[Any], Any] | None  # for the instances of a codec by type
 
     def table(self, keys: list[bytes], values: list[Any]) -> pa.Table:
         rows = [self._row(key, value) for key, value in zip(keys, values, strict=True)]
         present = dict.fromkeys(name for row in rows for name in row)
-        known = [one for one in self.recorded | self.given if one in present or not self.selects]
+        # A type may ignore columns, which then must not seem to be null.
+        known = [one for one in self.recorded | self.given if one in present or not self.to_dict]
         names = dict.fromkeys(known) | present
         return pa.table({n: self._column(n, keys, [row.get(n) for row in rows]) for n in names})
 
     def _row(self, key: bytes, value: Any) -> dict[str, Any]:
-        row = value
-        if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            row = dataclasses.asdict(value)
-        elif hasattr(value, "model_dump"):
-            row = value.model_dump()
+        row = self.to_dict(value) if self.to_dict else value
         if not isinstance(row, dict) or set(map(type, row)) - {str}:
             raise WrongTypeError(
                 f"the value of the key {key[:100]!r} is a {type(value).__name__}, not a row with"

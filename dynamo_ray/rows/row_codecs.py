@@ -1,5 +1,47 @@
+"""Converts between the dicts of a dataset and the instances that a codec by type needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
 from dynamo_ray.codecs import codec
+from dynamo_ray.codecs.converters import Converter, MismatchError
+from dynamo_ray.codecs.typed import TypedCodec
+from dynamo_ray.errors import WrongTypeError
 
 
-def row_encoder(c, key=()):
-    return codec(c).encode
+def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
+    """Return a function that encodes a row or a cell with a codec.
+
+    A dict first becomes an instance of the codec's type, which need not have the `key` columns.
+    """
+    found, converter = codec(given), _converter(given)
+    if converter is None:
+        return found.encode
+    left_out = set(key).difference(getattr(converter, "fields", ()))
+
+    def encode(value: Any) -> bytes:
+        if left_out:
+            value = {name: cell for name, cell in value.items() if name not in left_out}
+        try:
+            value = converter.convert(value, False)
+        except MismatchError as error:
+            if key:  # a cell may be an instance already
+                raise WrongTypeError(f"the row is not a valid {found.name}: {error}") from None
+        return found.encode(value)
+
+    return encode
+
+
+def row_converter(given: Any) -> Callable[[Any], Any] | None:
+    """Return a function that makes a dict of a decoded value, if the codec is one by type."""
+    converter = _converter(given)
+    return None if converter is None else partial(converter.convert, storing=True)
+
+
+def _converter(given: Any) -> Converter | None:
+    unchecked = getattr(codec(given).encode, "encode", None)
+    owner = getattr(unchecked, "__self__", None)
+    return owner.converter if isinstance(owner, TypedCodec) else None

@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from dynamo_ray.client.bulk_write import Failure, Item
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
+from dynamo_ray.rows import times
 from dynamo_ray.rows.column_reader import ColumnReader, Leaf, masked, read_lists
 from dynamo_ray.rows.column_types import LISTS, PICKLED, ColumnType, described
 from dynamo_ray.rows.encoding import UNUSUAL_KEYS, RowEncoder, Unreadable
@@ -103,7 +104,7 @@ def _object_cell(name: str, value: Any) -> Any:
 def python_cells(name: str, array: pa.Array) -> list[Any]:
     try:
         return _python_values(described(array.type), array)
-    except (ValueError, OverflowError) as error:
+    except (ValueError, TypeError, OverflowError) as error:
         if len(array) == 1:
             return [Unreadable(f"a value in the column {name!r} has no Python form ({error})")]
         return [python_cells(name, array.slice(at, 1))[0] for at in range(len(array))]
@@ -118,7 +119,7 @@ def _python_values(kind: ColumnType, array: pa.Array) -> list[Any]:
         inner = ["struct", {"key": kind[1], "value": kind[2]}] if name == "map" else kind[1]
         lists = read_lists(lambda flat, _: _python_values(inner, flat), array, array)
         if name == "map":
-            return [pairs and [tuple(one.values()) for one in pairs] for pairs in lists]
+            return [None if pairs is None else _dict(pairs) for pairs in lists]
         return lists
     if name == "struct" and kind[1]:
         parts = [
@@ -130,7 +131,15 @@ def _python_values(kind: ColumnType, array: pa.Array) -> list[Any]:
         return [_ndarray(one.values, kind[2]) if one.is_valid else None for one in array.storage]
     if name in ("timestamp", "duration", "time") and kind[1] == "ns":
         return _nanosecond_values(kind, array)
+    if name == "timestamp" and kind[2] and (zone := times.zone_named(kind[2])):
+        return [one and one.astimezone(zone) for one in array.to_pylist()]  # not a zone of pytz
     return list(array.to_pylist())
+
+
+def _dict(pairs: list[dict[str, Any]]) -> dict[Any, Any]:
+    if len(found := {one["key"]: one["value"] for one in pairs}) < len(pairs):
+        raise ValueError("a map repeats a key")
+    return found
 
 
 def _ndarray(flat: pa.Array, shape: list[int]) -> Any:
@@ -142,7 +151,7 @@ def _ndarray(flat: pa.Array, shape: list[int]) -> Any:
 def _nanosecond_values(kind: ColumnType, array: pa.Array) -> list[Any]:
     make = {"timestamp": pa.timestamp, "duration": pa.duration, "time": pa.time64}[kind[0]]
     with suppress(pa.ArrowInvalid):  # the cast fails if it would round
-        return list(array.cast(make("us", *kind[2:])).to_pylist())
+        return _python_values([kind[0], "us", *kind[2:]], array.cast(make("us", *kind[2:])))
     if kind[0] == "time" or any(kind[2:]):
         raise ValueError("it has nanoseconds; round the column to microseconds")
     return masked(array, iter(array.to_numpy(zero_copy_only=False)))

@@ -116,7 +116,7 @@ def test_load_with_missing_key_column_exits_2(dr: Command, carts: Threaded, tmp_
     assert done.code == 2 and "id, v" in done.err
 
 
-@pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet"])
+@pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet", "dump.csv"])
 def test_a_dump_loads_back_into_another_cluster(
     dr: Command, carts: Threaded, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:

@@ -264,6 +264,9 @@ def test_dump_has_one_row_per_shared_value_and_loads_anywhere(
         rows = pq.read_table(file).to_pylist()
     else:
         rows = [json.loads(line) for line in file.read_bytes().splitlines()[1:]]
+        shown = {row["key"]: row["contents"] for row in rows if "contents" in row}
+        assert len(shown) == 3
+        assert shown == {one: json.loads(dr("get", one, "-c", "carts").out) for one in shown}
     assert [(row["sibling"], row["siblings"]) for row in rows] == [(0, 1)] * 4
 
     assert dr("load", str(file), "-c", "other").code == 0

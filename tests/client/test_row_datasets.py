@@ -293,8 +293,9 @@ def test_rows_are_objects_of_a_type(store: Store, kind: Any) -> None:
     store.write(pairs, codec=kind, key=None, prefix="")
     with pytest.raises(BatchError, match="day"):
         store.write(table.drop_columns("day"), codec=kind)
-    with pytest.raises(BatchError, match="more"):
-        store.write(table.append_column("more", [[1]]), codec=kind)
+    if kind is not OrderDict:  # which keeps unknown fields
+        with pytest.raises(BatchError, match="more"):
+            store.write(table.append_column("more", [[1]]), codec=kind)
 
 
 def test_a_resolver_gets_rows(store: Store) -> None:
