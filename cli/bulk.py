@@ -347,6 +347,8 @@ async def dump(
     keys are dumped, with their version numbers and expiry times.
     """
     path = None if file == "-" else Path(file)
+    if path is None:
+        render.owes_json = False  # an error must not become a row of the dump
     if path is not None and path.exists() and not overwrite:
         raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
     if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl", ".csv"):

@@ -10,7 +10,7 @@ import pyarrow as pa
 import ray
 
 from dynamo_ray.actors.fleet import attach_ray
-from dynamo_ray.actors.ray_selection import ensure, wanted_address
+from dynamo_ray.actors.ray_selection import attach_to_ray_of, ensure, wanted_address
 from dynamo_ray.profiles import LOCAL_ADDRESS
 
 try:
@@ -43,12 +43,14 @@ class ClusterSource(ray_data.Datasource):
     ) -> list[Any]:
         shares = max(1, min(parallelism, self._partitions))
         unknown = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
+        # The oldest releases of Ray have no such limit.
+        limit = {} if per_task_row_limit is None else {"per_task_row_limit": per_task_row_limit}
         return [
             ray_data.ReadTask(
                 partial(self._read, range(i, self._partitions, shares)),
                 unknown,
                 schema=self._schema,
-                per_task_row_limit=per_task_row_limit,
+                **limit,
             )
             for i in range(shares)
         ]
@@ -71,7 +73,12 @@ class ClusterSink(ray_data.Datasink[Any]):
 
 
 def dataset_of(
-    read: Read, partitions: int, schema: pa.Schema | None, tasks: int | None, is_small: bool
+    read: Read,
+    partitions: int,
+    schema: pa.Schema | None,
+    tasks: int | None,
+    is_small: bool,
+    cluster: str | None = None,
 ) -> Any:
     """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions.
 
@@ -80,6 +87,8 @@ def dataset_of(
     """
     if wanted_address(None) == LOCAL_ADDRESS:  # the tasks can run in any Ray cluster
         ensure(None)
+    elif cluster is not None and not ray.is_initialized():
+        attach_to_ray_of(cluster, None)
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

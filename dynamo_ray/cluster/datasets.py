@@ -164,7 +164,9 @@ def read_dataset(
     if names:
         read = run_in_thread(_of_rows(read, names, types_of(schema or ())))
     partitions = run_in_thread(_partitions(way))
-    return dataset_of(partial(tables, read), partitions, read.schema, blocks, bool(key_prefix))
+    return dataset_of(
+        partial(tables, read), partitions, read.schema, blocks, bool(key_prefix), cluster
+    )
 
 
 def write_dataset(
