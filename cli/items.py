@@ -35,9 +35,15 @@ class SizeLimits:
             return "the key is empty"
         key_length = len(self.prefix + key)
         if key_length > self.key_bytes:
-            return f"the key has {key_length:,} bytes; the limit is {self.key_bytes:,} (limits.key_bytes)"
+            return (
+                f"the key has {key_length:,} bytes;"
+                f" the limit is {self.key_bytes:,} (limits.key_bytes)"
+            )
         if length > self.value_bytes:
-            return f"the value has {length:,} bytes; the limit is {self.value_bytes:,} (limits.value_bytes)"
+            return (
+                f"the value has {length:,} bytes;"
+                f" the limit is {self.value_bytes:,} (limits.value_bytes)"
+            )
         return ""
 
 

@@ -148,7 +148,10 @@ def test_prefix_is_prepended_to_each_key(tmp_path: Path) -> None:
     bounds = SizeLimits(key_bytes=5, value_bytes=50, prefix=b"p:")
     file = tmp_path / "rows.csv"
     file.write_text("key,v\na,1\n,2\nlong,3\n")
-    refused = {"line 3": "the key is empty", "line 4": "the key has 6 bytes; the limit is 5"}
+    refused = {
+        "line 3": "the key is empty",
+        "line 4": "the key has 6 bytes; the limit is 5 (limits.key_bytes)",
+    }
     assert read(file, None, "v", bounds) == ({b"p:a": b"1"}, refused)
     assert set(read(tmp_path, bounds=replace(bounds, key_bytes=20))[0]) == {b"p:rows.csv"}
 
