@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import date
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import dynamo_ray
@@ -52,3 +57,20 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
     with pytest.raises(dynamo_ray.BatchError) as caught:
         dynamo_ray.write_dataset(large, **by_address)
     assert set(caught.value.failures) == {b"dataset:large"}
+
+
+def test_parquet_rows_come_back_with_their_types(
+    cluster: dynamo_ray.Cluster, tmp_path: Path
+) -> None:
+    import ray.data
+
+    scores = pa.array([[0.1], None], pa.list_(pa.float32()))
+    table = pa.table({"user_id": [1, 2], "day": [None, date(2026, 3, 4)], "scores": scores})
+    pq.write_table(table, tmp_path / "features.parquet")
+    rows = ray.data.read_parquet(str(tmp_path), override_num_blocks=1)
+    dynamo_ray.write_dataset(rows, cluster.name, key="user_id", prefix="rows:")
+    found = dynamo_ray.read_dataset(
+        cluster.name, key="user_id", prefix="rows:", siblings=last_write_wins
+    ).materialize()
+    assert found.schema().types == table.schema.types
+    assert sorted(found.take_all(), key=lambda row: row["user_id"]) == table.to_pylist()
