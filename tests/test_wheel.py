@@ -82,8 +82,12 @@ def test_package_is_described_by_the_readme() -> None:
     assert project["readme"] == "README.md"
 
 
-def test_docs_do_not_install_the_package_by_name() -> None:
+def test_nothing_tells_users_to_install_the_package_by_name() -> None:
     """No index has the package, so its name would fail or install a stranger's code."""
-    by_name = re.compile(r"""(pip install|uv add)[^`\n]* ['"]?dynamo[-_]ray(?![-/\w])""")
-    pages = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.*")]
-    assert not [page.name for page in pages if by_name.search(page.read_text("utf-8"))]
+    by_name = re.compile(
+        r"""(pipx? install|uv add|uvx)[^`\n]* ['"]?dynamo[-_]ray(?![-/\w])|dynamo[-_]ray\[\w"""
+    )
+    folders = ("docs", "examples", "benchmarks", "dynamo_ray", "cli")
+    files = [*ROOT.iterdir(), *(path for name in folders for path in (ROOT / name).rglob("*"))]
+    texts = [path for path in files if path.suffix in (".md", ".py", ".yaml")]
+    assert not [path for path in texts if by_name.search(path.read_text("utf-8"))]
