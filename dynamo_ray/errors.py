@@ -110,7 +110,7 @@ class OperationTimeoutError(DynamoError, TimeoutError):
 class ConflictError(DynamoError, ValueError):
     """A single value was requested, but the key has several concurrent values (`siblings`)."""
 
-    def __init__(self, siblings: Sequence[bytes], key: bytes | None = None) -> None:
+    def __init__(self, siblings: Sequence[Any], key: bytes | None = None) -> None:
         name = "the key" if key is None else f"the key {key[:100]!r}"
         super().__init__(
             f"{name} has {len(siblings)} concurrent values; read .values or pass a resolver"
@@ -146,7 +146,7 @@ class ConditionFailedError(DynamoError):
             problem = f"{held}; nothing was changed: read the key again before you retry"
         super().__init__(f"{_named(key)} {problem}")
         self.version = version
-        self.value = value
+        self.value: Any = value  # a client with a codec decodes it
         self.expected = expected
         self.key = key
 
@@ -195,6 +195,15 @@ class LockLostError(DynamoError):
         self.key = key
         self.reason = reason
         self.holder = holder
+
+
+class DecodeError(DynamoError, ValueError):
+    """The value of `key` is not in the format of the codec called `codec`."""
+
+    def __init__(self, key: str | bytes, codec: str, problem: str) -> None:
+        super().__init__(f'codec "{codec}" cannot decode {_named(key)}: {problem}')
+        self.key = key
+        self.codec = codec
 
 
 def _named(key: str | bytes | None) -> str:

@@ -8,22 +8,51 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError, shown
 
+# The type of a client's values. Python 3.11 has no defaults, but type checkers know them.
+if TYPE_CHECKING:
+    import typing_extensions
 
-class Sibling(NamedTuple):
+    V = typing_extensions.TypeVar("V", default=bytes)
+    V_co = typing_extensions.TypeVar("V_co", default=bytes, covariant=True)
+else:
+    V, V_co = TypeVar("V"), TypeVar("V_co", covariant=True)
+
+
+class Sibling(NamedTuple, Generic[V_co]):
     """A concurrent value of a key, with the time it was written (ms since 1970)."""
 
-    value: bytes
+    value: V_co
     wall_ms: int
 
 
-Resolver = Callable[[Sequence[Sibling]], bytes]
+Resolver = Callable[[Sequence[Sibling[V]]], V]
 
 
-def resolver_of(given: Any) -> Resolver | None:
+class _BytesSibling(bytes):
+    """A sibling in a ConflictError. It is also bytes, because programs use it as the value."""
+
+    wall_ms: int
+
+    @property
+    def value(self) -> bytes:
+        return bytes(self)
+
+
+def conflict_of(siblings: Sequence[Sibling[Any]], key: bytes | None = None) -> ConflictError:
+    """Return the error for these siblings, whose `siblings` can be passed to a resolver."""
+    if not all(isinstance(one.value, bytes) for one in siblings):
+        return ConflictError(siblings, key)
+    distinct = [_BytesSibling(value) for value in dict.fromkeys(one.value for one in siblings)]
+    for sibling in distinct:
+        sibling.wall_ms = max(one.wall_ms for one in siblings if one.value == sibling)
+    return ConflictError(distinct, key)
+
+
+def resolver_of(given: Any) -> Resolver[Any] | None:
     if given is None:
         return None
     if not callable(given):
@@ -43,40 +72,58 @@ def resolved_bytes(result: Any) -> bytes:
     raise WrongTypeError(f"a resolver must return bytes, not {type(result).__name__}{advice}")
 
 
-def last_write_wins(siblings: Sequence[Sibling]) -> bytes:
+def last_write_wins(siblings: Sequence[Sibling[V]]) -> V:
     """Return the most recently written value. Ties go to the sibling with the greatest dot."""
     latest = max(sibling.wall_ms for sibling in siblings)
     return [sibling.value for sibling in siblings if sibling.wall_ms == latest][-1]
 
 
-def union_of_sets(siblings: Sequence[Sibling]) -> bytes:
+def union_of_sets(siblings: Sequence[Sibling[V]]) -> V:
     """Treat each sibling as a JSON list of items, and return their union as a sorted JSON list.
+
+    With a codec, the values are lists or sets, and so is their union.
 
     Added items are never lost, but a removed item can reappear after a concurrent write (Dynamo
     §4.4). For a set in which removed items stay removed, use `client.shared_set` instead. Raises
     BadRequestError if a value is not a JSON list.
     """
-    items: dict[str, object] = {}
-    for sibling in siblings:
-        try:
-            found = json.loads(sibling.value)
-        except ValueError:
-            found = None
-        if not isinstance(found, list):
-            raise BadRequestError(
-                f"union_of_sets needs values that are JSON lists, not {sibling.value[:100]!r}; use"
-                " another resolver for this key"
-            )
-        items.update({json.dumps(item, sort_keys=True): item for item in found})
-    return json.dumps([items[text] for text in sorted(items)]).encode()
+    values: list[Any] = [sibling.value for sibling in siblings]
+    if values and all(isinstance(value, set | frozenset) for value in values):
+        return cast(V, values[0].union(*values[1:]))
+    if values and all(isinstance(value, list) for value in values):
+        items = [item for value in values for item in value]
+        return cast(V, _distinct(items))
+    found = {json.dumps(item, sort_keys=True): item for one in values for item in _json_list(one)}
+    text = json.dumps([found[item] for item in sorted(found)])
+    return cast(V, text if values and isinstance(values[0], str) else text.encode())
 
 
-def keep_all(siblings: Sequence[Sibling]) -> bytes:
+def _distinct(items: list[Any]) -> list[Any]:
+    try:
+        return [item for _, item in dict.fromkeys((type(item), item) for item in items)]
+    except TypeError:  # unhashable
+        return [item for at, item in enumerate(items) if items.index(item) == at]
+
+
+def _json_list(value: Any) -> list[Any]:
+    try:
+        found = json.loads(value)
+    except (ValueError, TypeError):
+        found = None
+    if not isinstance(found, list):
+        raise BadRequestError(
+            f"union_of_sets needs values that are JSON lists, not {shown(value)}; use another"
+            " resolver for this key"
+        )
+    return found
+
+
+def keep_all(siblings: Sequence[Sibling[V]]) -> V:
     """Raise ConflictError if the siblings' values differ; otherwise return their common value."""
-    distinct = tuple(dict.fromkeys(sibling.value for sibling in siblings))
-    if len(distinct) == 1:
-        return distinct[0]
-    raise ConflictError(distinct)
+    conflict = conflict_of(siblings)
+    if len(conflict.siblings) == 1:
+        return siblings[0].value
+    raise conflict
 
 
 BY_NAME: dict[str, Resolver] = {

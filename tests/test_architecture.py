@@ -66,7 +66,7 @@ LAYERS |= {
     "redis": {"wire", "runtime"} | BASE,
     "server": {"native", "wire", "redis", "storage", "runtime", "machine"} | BASE,
     "actors": {"server", "wire", "storage", "profiles", "restarts"} | SYSTEM | BASE,
-    "client": {"native", "wire", "resolvers", "lazily", "runtime"} | SYSTEM | BASE,
+    "client": {"native", "wire", "codecs", "resolvers", "lazily", "runtime"} | SYSTEM | BASE,
     "langgraph": {"client", "runtime"} | BASE,
     "virtual": {"server", "client", "wire", "storage", "native", "runtime"} | BASE,
     "sim": {"virtual", "server", "client", "wire", "storage", "native", "runtime"} | BASE,

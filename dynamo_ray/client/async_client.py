@@ -7,24 +7,32 @@ import contextlib
 import json
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.client.crdt.change_queue import ChangeQueue
 from dynamo_ray.client.crdt.guard import OpenedKeys, check_plain
 from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.exact import AsyncExactKeys
+from dynamo_ray.client.options import (
+    Buffer,
+    CopyOptions,
+    TypedCodec,
+)
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.reply_errors import outcomes_of
-from dynamo_ray.client.results import Found, Written, left_ms, value_to_update, written_of
+from dynamo_ray.client.results import Found, Written, left_ms, written_of
 from dynamo_ray.client.rows import (
+    K,
     Key,
     Row,
     check_change,
     closing_s_of,
+    explain_swap,
     key_bytes,
     keys_bytes,
     put_columns,
@@ -42,18 +50,21 @@ from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import traced
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import (
     BadRequestError,
     ClosedError,
     DynamoError,
+    InvalidContextError,
     OperationTimeoutError,
     OverloadedError,
     TooManySiblingsError,
     UnavailableError,
+    WrongTypeError,
 )
-from dynamo_ray.resolvers import Resolver, resolver_of
+from dynamo_ray.resolvers import Resolver, V, resolver_of
 
 if TYPE_CHECKING:
     from dynamo_ray.client.background import BackgroundLoop, User
@@ -64,7 +75,7 @@ UPDATE_TRIES = 5
 UPDATE_PAUSE_S = 0.1
 
 
-class AsyncClient:
+class AsyncClient(Generic[V]):
     """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:
@@ -74,22 +85,40 @@ class AsyncClient:
     - `strict`: count only the key's owners toward the quorum, never stand-ins.
     - `timeout_s`: how long to wait for the result.
 
+    Values are bytes, unless `connect` or `with_options` was given a `codec`.
+
     A failed single-key operation raises an exception from dynamo_ray.errors. A multi-key operation
     raises BatchError, whose `failures` maps each failed key to its error.
     """
 
-    def __init__(self, session: Session, resolver: Resolver | None = None) -> None:
+    def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
+        self._coding = BYTES
         self._opened = OpenedKeys()
         self._changes = ChangeQueue()
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
-    def share(self) -> AsyncClient:
+    def share(self) -> AsyncClient[V]:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
         self._shared = share_session(self._shared)
         return self
+
+    @overload
+    def with_options(
+        self, *, codec: None = None, **options: Unpack[CopyOptions]
+    ) -> AsyncClient[V]: ...
+
+    @overload
+    def with_options(
+        self, *, codec: CodecName, **options: Unpack[CopyOptions]
+    ) -> AsyncClient[Any]: ...
+
+    @overload
+    def with_options(
+        self, *, codec: TypedCodec[T], **options: Unpack[CopyOptions]
+    ) -> AsyncClient[T]: ...
 
     def with_options(
         self,
@@ -98,9 +127,10 @@ class AsyncClient:
         w: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
-        resolver: Resolver | None = None,
+        resolver: Resolver[Any] | None = None,
         trace: Callable[[Trace], Any] | None = None,
-    ) -> AsyncClient:
+        codec: Any = None,
+    ) -> AsyncClient[Any]:
         """Return a copy of this client with different default options and the same connections.
 
         `trace` is called with the Trace of each request before the result is returned. Traced
@@ -112,7 +142,13 @@ class AsyncClient:
         other._put_options = self._put_options.overridden("w", w, strict, timeout_s)
         other._resolver = self._resolver if resolver is None else resolver_of(resolver)
         other._shared = self._shared if trace is None else traced(self._shared, trace)
+        other._coding = self._coding if codec is None else coding_of(codec)
         return other
+
+    @property
+    def _raw(self: AsyncClient[Any]) -> AsyncClient:
+        """This client without its codec."""
+        return self if self._coding is BYTES else self.with_options(codec=bytes)
 
     @property
     def timeout_s(self) -> float:
@@ -126,7 +162,7 @@ class AsyncClient:
         r: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
-    ) -> Found:
+    ) -> Found[V]:
         """Read a key from `r` owners. The result's `value` is None if the key does not exist.
 
         Raises UnavailableError, OperationTimeoutError, OverloadedError, KeyTooLargeError.
@@ -141,12 +177,13 @@ class AsyncClient:
             state, seal, degraded = await (future or gets.one(row, options, in_flight))
         finally:
             in_flight.end()
-        return Found(state, seal, degraded, self._resolver)
+        found: Found[V] = Found(state, seal, degraded, self._resolver)
+        return found if self._coding is BYTES else self._coding.result(key, found)
 
     async def put(
         self,
         key: Key,
-        value: Any,
+        value: V | Buffer,
         context: bytes | None = None,
         *,
         ttl_s: float | None = None,
@@ -164,11 +201,15 @@ class AsyncClient:
         take effect if `maybe_applied` is True), InvalidContextError, ValueTooLargeError,
         KeyTooLargeError, TooManySiblingsError, OverloadedError.
         """
-        row = put_row(key, value_bytes(value), context, ttl_s)
-        options = self._options(self._put_options, "w", w, strict, timeout_s)
-        if self._opened:
-            await self._check_plain(row[0], row[1], options)
-        return await self._write(row, options)
+        try:
+            row = put_row(key, self._coding.encode(value), context, ttl_s)
+            options = self._options(self._put_options, "w", w, strict, timeout_s)
+            if self._opened:
+                await self._check_plain(row[0], row[1], options)
+            return await self._write(row, options)
+        except (InvalidContextError, WrongTypeError) as error:
+            explain_swap(error, value, context)
+            raise
 
     async def delete(
         self,
@@ -189,9 +230,9 @@ class AsyncClient:
     async def update(
         self,
         key: Key,
-        change: Callable[[bytes | None], Any],
+        change: Callable[[V | None], V | Buffer | None],
         *,
-        resolver: Resolver | None = None,
+        resolver: Resolver[Any] | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> Written:
@@ -208,7 +249,7 @@ class AsyncClient:
         budget = TimeBudget(timeout_s)
         turn, found = await self.begin_update(key, change, ttl_s, budget)
         with turn:
-            changed = change(value_to_update(found, resolver))
+            changed = self._coding.changed(key, found, change, resolver)
             return await self.write_back(key, changed, found, budget, ttl_s)
 
     async def begin_update(
@@ -227,7 +268,7 @@ class AsyncClient:
         turn = await self._lock(key_bytes(key), budget)
         try:
             with budget.step() as left_s:
-                return turn, await self.get(key, timeout_s=left_s)
+                return turn, await self._raw.get(key, timeout_s=left_s)
         except BaseException:
             turn.end()
             raise
@@ -300,26 +341,26 @@ class AsyncClient:
         r: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
-    ) -> dict[Key, Found]:
+    ) -> dict[Key, Found[V]]:
         """Read many keys and return a Found for each. Raises BatchError if some keys fail."""
         valid, invalid = valid_keys(keys)
         options = self._options(self._get_options, "r", r, strict, timeout_s)
         with self._in_flight:
             results = await self._shared.gets.find(keys_bytes(list(valid)), options, self._resolver)
-        return outcomes_of(valid, results, lambda found: found, invalid)
+        return self._coding.outcomes(valid, results, lambda found: found, invalid)
 
     async def put_many(
         self,
-        items: Mapping[Key, Any],
+        items: Mapping[K, V | Buffer],
         *,
-        contexts: Mapping[Key, bytes] | None = None,
+        contexts: Mapping[Any, bytes] | None = None,
         ttl_s: float | None = None,
         w: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
         """Write many keys and return a Written for each. Raises BatchError if some keys fail."""
-        valid, invalid = valid_puts(items)
+        valid, invalid = valid_puts(self._coding.encode_all(items))
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, ttl_s, options)
 
@@ -327,7 +368,7 @@ class AsyncClient:
         self,
         keys: Iterable[Key],
         *,
-        contexts: Mapping[Key, bytes] | None = None,
+        contexts: Mapping[Any, bytes] | None = None,
         w: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
@@ -367,7 +408,7 @@ class AsyncClient:
     @overload
     def scan(
         self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ScanOptions]
-    ) -> AsyncRange[tuple[bytes, Found]]: ...
+    ) -> AsyncRange[tuple[bytes, Found[V]]]: ...
 
     @overload
     def scan(
@@ -394,7 +435,9 @@ class AsyncClient:
 
     def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
         self._options(self._get_options)
-        return AsyncRange(position, self.more_rows if values else self.more_keys)
+        if values:
+            return AsyncRange(position, self.more_rows, self._coding.decode_row)
+        return AsyncRange(position, self.more_keys)
 
     async def more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
@@ -408,7 +451,7 @@ class AsyncClient:
         """Fetch the next (key, Found) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, Found]:
-            return await self.get_many(keys, r=position.r, timeout_s=position.timeout_s)
+            return await self._raw.get_many(keys, r=position.r, timeout_s=position.timeout_s)
 
         return await position.rows(lambda: self.more_keys(position), get)
 
@@ -430,12 +473,12 @@ class AsyncClient:
 
     def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
         ttl_ms_of(ttl_s)
-        return CrdtKey(self, key_bytes(key), kind, ttl_s)
+        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s)
 
     async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
         """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""
         if self._opened.needs_check(key, value):
-            found = await self.get(key, timeout_s=options.timeout_s)
+            found = await self._raw.get(key, timeout_s=options.timeout_s)
             check_plain(found.values, is_delete=value is None)
             self._opened.pop(key, None)
 
@@ -468,9 +511,9 @@ class AsyncClient:
         return await wait()
 
     @property
-    def exact(self) -> AsyncExactKeys:
+    def exact(self) -> AsyncExactKeys[V]:
         """The API for exact keys, which are linearizable and have a separate namespace."""
-        return AsyncExactKeys(self._prepare_exact)
+        return AsyncExactKeys(self._prepare_exact, self._coding)
 
     def _prepare_exact(
         self, timeout_s: float | None
@@ -486,7 +529,7 @@ class AsyncClient:
         """
         from dynamo_ray.client.staleness import measure_staleness
 
-        return await measure_staleness(self, timeout_of(for_s, "for_s"))
+        return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 
     async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""
@@ -518,7 +561,10 @@ class AsyncClient:
             await self._in_flight.drain(wait_s)
             await self._shared.leave(wait_s)
 
-    async def __aenter__(self) -> AsyncClient:
+    def __repr__(self) -> str:
+        return described("AsyncClient", self, self._coding, self._in_flight.closed)
+
+    async def __aenter__(self) -> AsyncClient[V]:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -592,6 +638,16 @@ class AsyncClient:
         checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
         outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)
         return {key: one for key, one in outcomes if isinstance(one, DynamoError)}
+
+
+def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_closed: bool) -> str:
+    """Return the `repr` of a client, without a request."""
+    parts = []
+    with contextlib.suppress(ValueError):  # the charter has a newer format
+        parts += [repr(client.session.charter.name)] if client else []
+    parts += [f"codec={coding.codec.name!r}"] if coding.codec else []
+    parts += ["closed"] if is_closed else [] if client else ["not yet connected"]
+    return f"{kind}({', '.join(parts)})"
 
 
 class _InFlight:

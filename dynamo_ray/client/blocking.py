@@ -7,10 +7,10 @@ import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, Unpack, overload
+from typing import Any, Generic, Literal, Unpack, overload
 
 from dynamo_ray import forks, runtime
-from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.async_client import AsyncClient, described
 from dynamo_ray.client.background import (
     CLOSED,
     OWN_THREAD,
@@ -23,17 +23,41 @@ from dynamo_ray.client.background import (
 from dynamo_ray.client.blocking_exact import ExactKeys
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.caller_thread import CallerThreadClient
+from dynamo_ray.client.coding import BYTES, coding_of
 from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
 from dynamo_ray.client.direct import DirectCalls
+from dynamo_ray.client.options import (
+    Buffer,
+    CopyOptions,
+    PutManyOptions,
+    PutOptions,
+    ReadOptions,
+    T,
+    TypedCodec,
+)
 from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
-from dynamo_ray.client.results import Found, Written, value_to_update
-from dynamo_ray.client.rows import Key, closing_s_of, items_of, quorum_of, read_keys, timeout_of
+from dynamo_ray.client.results import Found, Written
+from dynamo_ray.client.rows import (
+    K,
+    Key,
+    closing_s_of,
+    explain_swap,
+    quorum_of,
+    read_keys,
+    timeout_of,
+)
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import check_trace
 from dynamo_ray.client.update_queue import SyncUpdateLock
-from dynamo_ray.errors import ClosedError, OperationTimeoutError
-from dynamo_ray.resolvers import Resolver
+from dynamo_ray.codecs import CodecName
+from dynamo_ray.errors import (
+    ClosedError,
+    InvalidContextError,
+    OperationTimeoutError,
+    WrongTypeError,
+)
+from dynamo_ray.resolvers import Resolver, V
 
 MIN_CONNECT_S = 1.0  # minimum time allowed for connecting, even if a call's time-out is shorter
 
@@ -121,7 +145,7 @@ class _Shared:
         weakref.finalize(self, _abandon, self.held).atexit = False
 
 
-class Client(BlockingMethods):
+class Client(BlockingMethods, Generic[V]):
     """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:
@@ -130,6 +154,8 @@ class Client(BlockingMethods):
     - `w`: how many nodes must store a write.
     - `strict`: count only the key's owners toward the quorum, never stand-ins.
     - `timeout_s`: how long to wait for the result.
+
+    Values are bytes, unless `connect` or `with_options` was given a `codec`.
 
     A failed single-key operation raises an exception from dynamo_ray.errors. A multi-key operation
     raises BatchError, whose `failures` maps each failed key to its error.
@@ -146,21 +172,35 @@ class Client(BlockingMethods):
         self._coordinates = coordinates  # the coordinator runs in this process
         self._restore = restore
         self._options: dict[str, Any] = {}
+        self._coding = BYTES
         self._shared = _Shared()
         if not lazily and not is_exiting():
             self._connect()
 
-    @wraps_async(AsyncClient.get)
-    def get(self, key: Key, **options: Any) -> Any:
+    @documented_like(AsyncClient.get)
+    def get(self, key: Key, **options: Unpack[ReadOptions]) -> Found[V]:
         direct = self._direct()
         found = None if direct is None else direct.get(key, options, self._options)
-        return self._call("get", key, **options) if found is None else found
+        if found is None:
+            found = self._call("get", key, **options)
+        return found if self._coding is BYTES else self._coding.result(key, found)
 
-    @wraps_async(AsyncClient.put)
-    def put(self, key: Key, value: Any, context: bytes | None = None, **options: Any) -> Any:
+    @documented_like(AsyncClient.put)
+    def put(
+        self,
+        key: Key,
+        value: V | Buffer,
+        context: bytes | None = None,
+        **options: Unpack[PutOptions],
+    ) -> Written:
         direct = self._direct()
-        written = direct and direct.put(key, value, context, options, self._options)
-        return written or self._call("put", key, value, context, **options)
+        try:
+            data = value if self._coding is BYTES else self._coding.encode(value)
+            written = direct and direct.put(key, data, context, options, self._options)
+            return written or self._call("put", key, data, context, **options)
+        except (InvalidContextError, WrongTypeError) as error:
+            explain_swap(error, value, context)
+            raise
 
     @wraps_async(AsyncClient.delete)
     def delete(self, key: Key, context: bytes | None = None, **options: Any) -> Any:
@@ -171,9 +211,9 @@ class Client(BlockingMethods):
     def update(
         self,
         key: Key,
-        change: Callable[[bytes | None], Any],
+        change: Callable[[V | None], V | Buffer | None],
         *,
-        resolver: Resolver | None = None,
+        resolver: Resolver[Any] | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> Written:
@@ -193,19 +233,21 @@ class Client(BlockingMethods):
                 lambda client: turn.begin(client.begin_update, key, change, ttl_s, budget),
                 timeout_s,
             )
-            changed = change(value_to_update(found, resolver))
+            changed = self._coding.changed(key, found, change, resolver)
             written: Written = self._run_here(
                 lambda client: client.write_back(key, changed, found, budget, ttl_s)
             )
             return written
 
-    @wraps_async(AsyncClient.get_many)
-    def get_many(self, keys: Iterable[Key], **options: Any) -> Any:
-        return self._call_many("get_many", read_keys(keys), **options)
+    @documented_like(AsyncClient.get_many)
+    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> dict[Key, Found[V]]:
+        return self._coding.results(self._call_many("get_many", read_keys(keys), **options))
 
-    @wraps_async(AsyncClient.put_many)
-    def put_many(self, items: Mapping[Key, Any], **options: Any) -> Any:
-        return self._call_many("put_many", items_of(items), **options)
+    @documented_like(AsyncClient.put_many)
+    def put_many(
+        self, items: Mapping[K, V | Buffer], **options: Unpack[PutManyOptions]
+    ) -> dict[Key, Written]:
+        return self._call_many("put_many", self._coding.encode_all(items), **options)
 
     @wraps_async(AsyncClient.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
@@ -227,7 +269,7 @@ class Client(BlockingMethods):
     @overload
     def scan(
         self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ScanOptions]
-    ) -> Range[tuple[bytes, Found]]: ...
+    ) -> Range[tuple[bytes, Found[V]]]: ...
 
     @overload
     def scan(
@@ -258,20 +300,35 @@ class Client(BlockingMethods):
 
     @documented_like(AsyncClient.shared_set)
     def shared_set(self, key: Key, *, ttl_s: float | None = None) -> SharedSet:
-        return SharedSet(self, key, ttl_s)
+        return SharedSet(self._raw, key, ttl_s)
 
     @documented_like(AsyncClient.shared_dict)
     def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> SharedDict:
-        return SharedDict(self, key, ttl_s)
+        return SharedDict(self._raw, key, ttl_s)
 
     @documented_like(AsyncClient.shared_flag)
     def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> SharedFlag:
-        return SharedFlag(self, key, ttl_s)
+        return SharedFlag(self._raw, key, ttl_s)
 
     @property
-    def exact(self) -> ExactKeys:
+    def exact(self) -> ExactKeys[V]:
         """The API for exact keys, which are linearizable and have a separate namespace."""
         return ExactKeys(self)
+
+    @overload
+    def with_options(
+        self, *, codec: None = None, **options: Unpack[CopyOptions]
+    ) -> Client[V]: ...
+
+    @overload
+    def with_options(
+        self, *, codec: CodecName, **options: Unpack[CopyOptions]
+    ) -> Client[Any]: ...
+
+    @overload
+    def with_options(
+        self, *, codec: TypedCodec[T], **options: Unpack[CopyOptions]
+    ) -> Client[T]: ...
 
     def with_options(
         self,
@@ -280,9 +337,10 @@ class Client(BlockingMethods):
         w: int | None = None,
         strict: bool | None = None,
         timeout_s: float | None = None,
-        resolver: Resolver | None = None,
+        resolver: Resolver[Any] | None = None,
         trace: Callable[[Trace], Any] | None = None,
-    ) -> Client:
+        codec: Any = None,
+    ) -> Client[Any]:
         """Return a copy of this client with different default options. Closing either closes both.
 
         `trace` is called with the Trace of each request, in dynamo_ray's background thread.
@@ -298,7 +356,13 @@ class Client(BlockingMethods):
         other = Client.__new__(Client)
         other.__dict__.update(self.__dict__)
         other._options = self._options | {k: v for k, v in overrides.items() if v is not None}
+        other._coding = self._coding if codec is None else coding_of(codec)
         return other
+
+    @property
+    def _raw(self: Client[Any]) -> Client:
+        """This client without its codec."""
+        return self if self._coding is BYTES else self.with_options(codec=bytes)
 
     def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the connections."""
@@ -308,7 +372,7 @@ class Client(BlockingMethods):
         if inner is not None and not is_exiting():
             inner.close(wait_s)
 
-    def __enter__(self) -> Client:
+    def __enter__(self) -> Client[V]:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -321,7 +385,13 @@ class Client(BlockingMethods):
                 " the client with dynamo_ray.connect instead"
             )
         function, args = self._restore
-        return _restored, (function, args, self._options)
+        codec = {"codec": self._coding.codec} if self._coding.codec else {}
+        return _restored, (function, args, self._options | codec)
+
+    def __repr__(self) -> str:
+        inner = self._shared.held.get(os.getpid())
+        client = None if inner is None else inner.client
+        return described("Client", client, self._coding, self._shared.is_closed)
 
     def _direct(self) -> DirectCalls | None:
         inner = self._shared.held.get(os.getpid())
@@ -344,7 +414,7 @@ class Client(BlockingMethods):
             return self._run(operation, timeout_s)
         if self._options:
             client = client.with_options(**self._options)
-        return CallerThreadClient(client, self, direct).run(operation)
+        return CallerThreadClient(client, self._raw, direct).run(operation)
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
         if timeout_s is None:

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, overload
 
 from dynamo_ray.client.background import detach_call
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.coding import BYTES
 from dynamo_ray.client.exact import AsyncExactKeys, wait_limit_of
 from dynamo_ray.client.first_seen import prepare_call
 from dynamo_ray.client.locks import Lock
+from dynamo_ray.client.options import (
+    Buffer,
+    ExactPutManyOptions,
+    ExactPutOptions,
+    TimeoutOption,
+)
 from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
-from dynamo_ray.client.rows import Key, items_of, read_keys
+from dynamo_ray.client.rows import K, Key, items_of, read_keys
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import SyncUpdateLock
+from dynamo_ray.resolvers import V
 
 if TYPE_CHECKING:
     from dynamo_ray.client.blocking import Client
@@ -22,7 +30,7 @@ if TYPE_CHECKING:
 CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
-class ExactKeys(BlockingMethods):
+class ExactKeys(BlockingMethods, Generic[V]):
     """The API for exact (linearizable) keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a
@@ -30,8 +38,9 @@ class ExactKeys(BlockingMethods):
     is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client[V]) -> None:
         self._client = client
+        self._coding = client._coding
 
     def _run(
         self,
@@ -40,24 +49,27 @@ class ExactKeys(BlockingMethods):
     ) -> Any:
         return self._client._run(lambda client: operation(client.exact), timeout_s)
 
-    @wraps_async(AsyncExactKeys.get)
-    def get(self, key: Key, **options: Any) -> Any:
+    @documented_like(AsyncExactKeys.get)
+    def get(self, key: Key, **options: Unpack[TimeoutOption]) -> ExactFound[V]:
         direct = self._client._direct()
         found = None if direct is None else direct.get_exact(key, options, self._client._options)
-        return self._call("get", key, **options) if found is None else found
+        if found is None:
+            found = self._call("get", key, **options)
+        return found if self._coding is BYTES else self._coding.result(key, found)
 
     @documented_like(AsyncExactKeys.wait)
-    def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound:
+    def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound[V]:
         async def detached(exact: AsyncExactKeys) -> ExactFound:
             detach_call()
             return await exact.wait(key, after=after, timeout_s=timeout_s)
 
-        found: ExactFound = self._run(detached, min(wait_limit_of(timeout_s), CONNECT_S))
-        return found
+        found: ExactFound[V] = self._run(detached, min(wait_limit_of(timeout_s), CONNECT_S))
+        return self._coding.result(key, found)
 
-    @wraps_async(AsyncExactKeys.put)
-    def put(self, key: Key, value: Any, **options: Any) -> Any:
-        return self._call("put", key, value, **options)
+    @documented_like(AsyncExactKeys.put)
+    def put(self, key: Key, value: V | Buffer, **options: Unpack[ExactPutOptions]) -> ExactWritten:
+        written: ExactWritten = self._call("put", key, self._coding.encode(value), **options)
+        return written
 
     @wraps_async(AsyncExactKeys.delete)
     def delete(self, key: Key, **options: Any) -> Any:
@@ -74,7 +86,7 @@ class ExactKeys(BlockingMethods):
     def update(
         self,
         key: Key,
-        change: Callable[[bytes | None], Any],
+        change: Callable[[V | None], V | Buffer | None],
         *,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
@@ -96,19 +108,23 @@ class ExactKeys(BlockingMethods):
             )
             tries = 0
             while True:
-                changed = change(found.value)
+                changed = self._coding.changed(key, found, change)
                 outcome = self._call("write_back", key, changed, found, tries, ttl_s, budget)
                 if isinstance(outcome, ExactWritten):
                     return outcome
                 found, tries = outcome, tries + 1
 
-    @wraps_async(AsyncExactKeys.get_many)
-    def get_many(self, keys: Iterable[Key], **options: Any) -> Any:
-        return self._call_many("get_many", read_keys(keys), **options)
+    @documented_like(AsyncExactKeys.get_many)
+    def get_many(
+        self, keys: Iterable[Key], **options: Unpack[TimeoutOption]
+    ) -> dict[Key, ExactFound[V]]:
+        return self._coding.results(self._call_many("get_many", read_keys(keys), **options))
 
-    @wraps_async(AsyncExactKeys.put_many)
-    def put_many(self, items: Mapping[Key, Any], **options: Any) -> Any:
-        return self._call_many("put_many", items_of(items), **options)
+    @documented_like(AsyncExactKeys.put_many)
+    def put_many(
+        self, items: Mapping[K, V | Buffer], **options: Unpack[ExactPutManyOptions]
+    ) -> dict[Key, ExactWritten]:
+        return self._call_many("put_many", self._coding.encode_all(items), **options)
 
     @wraps_async(AsyncExactKeys.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
@@ -119,12 +135,12 @@ class ExactKeys(BlockingMethods):
         return self._call_many("renew_many", read_keys(keys), ttl_s=ttl_s, **options)
 
     @wraps_async(AsyncExactKeys.add_many)
-    def add_many(self, amounts: Mapping[Key, int], **options: Any) -> Any:
+    def add_many(self, amounts: Mapping[Any, int], **options: Any) -> Any:
         return self._call_many("add_many", items_of(amounts, "add_many"), **options)
 
     @documented_like(AsyncExactKeys.lock)
     def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:
-        return Lock(self, key, ttl_s, wait_s)
+        return Lock(self._client._raw.exact, key, ttl_s, wait_s)
 
     @documented_like(AsyncExactKeys.first_seen)
     def first_seen(
@@ -158,7 +174,7 @@ class ExactKeys(BlockingMethods):
     @overload
     def scan(
         self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactScanOptions]
-    ) -> Range[tuple[bytes, ExactFound]]: ...
+    ) -> Range[tuple[bytes, ExactFound[V]]]: ...
 
     @overload
     def scan(

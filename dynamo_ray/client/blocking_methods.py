@@ -6,8 +6,10 @@ from collections.abc import Callable, Coroutine
 from inspect import signature
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from dynamo_ray.client.coding import BYTES
 from dynamo_ray.client.ranges import Range, RowBuffer, ScanCursor
 from dynamo_ray.client.rows import read_mapping
+from dynamo_ray.errors import DynamoError
 
 Async = TypeVar("Async")
 Sync = TypeVar("Sync")
@@ -36,6 +38,8 @@ def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
 
 
 class BlockingMethods:
+    _coding = BYTES
+
     def _run(
         self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
     ) -> Any:
@@ -48,12 +52,17 @@ class BlockingMethods:
             except TypeError as error:  # a signature mismatch, since the coroutine has not started
                 raise TypeError(str(error).removeprefix("Async")) from None
 
-        return self._run(begin, options.get("timeout_s"))
+        try:
+            return self._run(begin, options.get("timeout_s"))
+        except DynamoError as error:
+            self._coding.decode_error(error)
+            raise
 
-    def _call_many(self, name: str, rows: Any, **options: Any) -> Any:
+    def _call_many(self, name: str, rows: Any, **options: Any) -> dict[Any, Any]:
         # Copy mappings in the caller's thread, so that slow ones cannot block the event loop.
         copied = {option: read_mapping(value) for option, value in options.items()}
-        return self._call(name, rows, **copied)
+        results: dict[Any, Any] = self._call(name, rows, **copied)
+        return results
 
     def _range(self, position: ScanCursor, values: bool) -> Range[Any]:
         def fetch_more(rows: RowBuffer[Any]) -> bool:
@@ -63,4 +72,4 @@ class BlockingMethods:
             )
             return has_more
 
-        return Range(position, fetch_more)
+        return Range(position, fetch_more, self._coding.decode_row if values else None)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.batching import BatchOptions
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.background import BackgroundLoop, Call, Resume, User
     from dynamo_ray.wire.connections import Connection
 
-Arguments = dict[str, Any]
+Arguments = Mapping[str, Any]
 # The keyword arguments that the fast path supports. A call with any other takes the slow path.
 GET_ARGUMENTS = frozenset({"r", "strict", "timeout_s"})
 DELETE_ARGUMENTS = frozenset({"w", "strict", "timeout_s"})
@@ -55,7 +55,7 @@ class DirectCalls:
         self._user = user
         self._spare: list[_Waiter] = []
 
-    def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found | None:
+    def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found[Any] | None:
         options, resolver = self._get_options, self._resolver
         if arguments or defaults:
             if not _are_supported(arguments, GET_ARGUMENTS, defaults):
@@ -68,7 +68,9 @@ class DirectCalls:
         state, seal, degraded = result
         return Found(state, seal, degraded, resolver)
 
-    def get_exact(self, key: Key, arguments: Arguments, defaults: Arguments) -> ExactFound | None:
+    def get_exact(
+        self, key: Key, arguments: Arguments, defaults: Arguments
+    ) -> ExactFound[Any] | None:
         options = self._get_options
         if arguments or defaults:
             if not _are_supported(arguments, {"timeout_s"}, defaults):

@@ -8,17 +8,22 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Unpack, overload
+from typing import Any, Generic, Literal, NamedTuple, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.coding import BYTES, Coding
 from dynamo_ray.client.exact_operations import ExactResult, ForgottenError, found_of
 from dynamo_ray.client.first_seen import Call, SeenSet, checked_text, prepare_call
 from dynamo_ray.client.locks import AsyncLock
+from dynamo_ray.client.options import (
+    Buffer,
+)
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import (
+    K,
     Key,
     bool_of,
     check_change,
@@ -49,6 +54,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     shown,
 )
+from dynamo_ray.resolvers import V
 
 FORGOTTEN_TRIES = 5
 UNKNOWN_TRIES = 5
@@ -80,7 +86,7 @@ class Writes(NamedTuple):
     ttl_ms: int = 0
 
 
-class AsyncExactKeys:
+class AsyncExactKeys(Generic[V]):
     """The API for exact (linearizable) keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a
@@ -88,12 +94,18 @@ class AsyncExactKeys:
     is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
     """
 
-    def __init__(self, prepare: Prepare) -> None:
+    def __init__(self, prepare: Prepare, coding: Coding = BYTES) -> None:
         self._prepare = prepare
+        self._coding = coding
+
+    @property
+    def _raw(self: AsyncExactKeys[Any]) -> AsyncExactKeys:
+        """The same keys without the codec."""
+        return self if self._coding is BYTES else AsyncExactKeys(self._prepare)
 
     # ---- one key
 
-    async def get(self, key: Key, *, timeout_s: float | None = None) -> ExactFound:
+    async def get(self, key: Key, *, timeout_s: float | None = None) -> ExactFound[V]:
         """Return the latest value of the key, with its version.
 
         Raises UnavailableError, OperationTimeoutError, OverloadedError.
@@ -102,9 +114,10 @@ class AsyncExactKeys:
         row, sender = (key_bytes(key),), shared.single_requests.sender
         future = None if sender is None else sender.submit(row, options, True)
         with in_flight:
-            return found_of(await (future or shared.exact_gets.one(row, options, in_flight)))
+            found = found_of(await (future or shared.exact_gets.one(row, options, in_flight)))
+        return found if self._coding is BYTES else self._coding.result(key, found)
 
-    async def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound:
+    async def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound[V]:
         """Wait until the key has changed since it had the version `after`, and return its state.
 
         That is the case once the key has a higher version, or has been deleted or has expired. With
@@ -118,12 +131,13 @@ class AsyncExactKeys:
         encoded, version = key_bytes(key), version_of("after", after)
         limit_s = wait_limit_of(timeout_s)
         shared, in_flight, _ = self._prepare(None)
-        return await shared.waits.wait(encoded, version, limit_s, in_flight)
+        found: ExactFound[Any] = await shared.waits.wait(encoded, version, limit_s, in_flight)
+        return self._coding.result(key, found)
 
     async def put(
         self,
         key: Key,
-        value: Any,
+        value: V | Buffer,
         *,
         if_absent: bool = False,
         if_version: int = ANY,
@@ -140,7 +154,7 @@ class AsyncExactKeys:
         is True, the write may have been applied or may still take effect.
         """
         condition = condition_of(if_absent, if_version)
-        row = key_bytes(key), value_bytes(value), int(Kind.PUT), condition, ttl_ms_of(ttl_s)
+        row = key_bytes(key), self._coding.encode(value), int(Kind.PUT), condition, ttl_ms_of(ttl_s)
         return written_of(await self._write(row, timeout_s))
 
     async def delete(
@@ -188,7 +202,7 @@ class AsyncExactKeys:
     async def update(
         self,
         key: Key,
-        change: Callable[[bytes | None], Any],
+        change: Callable[[V | None], V | Buffer | None],
         *,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
@@ -206,7 +220,7 @@ class AsyncExactKeys:
         with turn:
             tries = 0
             while True:
-                changed = change(found.value)
+                changed = self._coding.changed(key, found, change)
                 outcome = await self.write_back(key, changed, found, tries, ttl_s, budget)
                 if isinstance(outcome, ExactWritten):
                     return outcome
@@ -227,7 +241,7 @@ class AsyncExactKeys:
         turn = await shared.turn(shared.exact_locks, key_bytes(key), options.timeout_s, budget)
         try:
             with budget.step() as left_s:
-                return turn, await self.get(key, timeout_s=left_s)
+                return turn, await self._raw.get(key, timeout_s=left_s)
         except BaseException:
             turn.end()
             raise
@@ -271,7 +285,7 @@ class AsyncExactKeys:
         with budget.step():
             await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
         with budget.step() as left_s:
-            return await self.get(key, timeout_s=left_s)
+            return await self._raw.get(key, timeout_s=left_s)
 
     def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> AsyncLock:
         """Return a context manager that holds the exact key `key` as a cluster-wide lock.
@@ -281,42 +295,42 @@ class AsyncExactKeys:
         `version` is a fencing token. If it cannot be renewed, `is_held`, `check` and `wait_lost`
         say so before it expires, and leaving the block raises LockLostError.
         """
-        return AsyncLock(self, key, ttl_s, wait_s)
+        return AsyncLock(self._raw, key, ttl_s, wait_s)
 
     # ---- many keys (not atomic across keys)
 
     async def get_many(
         self, keys: Iterable[Key], *, timeout_s: float | None = None
-    ) -> dict[Key, ExactFound]:
+    ) -> dict[Key, ExactFound[V]]:
         """Read many keys and return an ExactFound for each. Raises BatchError if some keys fail."""
         valid, invalid = valid_items(distinct_keys(keys))
         shared, in_flight, options = self._prepare(timeout_s)
         with in_flight:
             results = await shared.exact_gets.many((keys_bytes(list(valid)),), options)
-        return outcomes_of(valid, results, lambda some: map(found_of, some), invalid)
+        return self._coding.outcomes(valid, results, lambda some: map(found_of, some), invalid)
 
     async def put_many(
         self,
-        items: Mapping[Key, Any],
+        items: Mapping[K, V | Buffer],
         *,
         if_absent: bool = False,
-        if_versions: Mapping[Key, int] | None = None,
+        if_versions: Mapping[Any, int] | None = None,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Write many keys, checking each condition separately. Raises BatchError if some fail."""
-        valid, invalid = valid_puts(items)
+        valid, invalid = valid_puts(self._coding.encode_all(items))
         conditions = conditions_of(valid, invalid, if_absent, if_versions)
         values = list(valid.values())
         writes = Writes(Kind.PUT, list(valid), values, conditions, ttl_ms_of(ttl_s))
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(valid, results, lambda some: map(written_of, some), invalid)
+        return self._coding.outcomes(valid, results, lambda some: map(written_of, some), invalid)
 
     async def delete_many(
         self,
         keys: Iterable[Key],
         *,
-        if_versions: Mapping[Key, int] | None = None,
+        if_versions: Mapping[Any, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Delete many keys, checking each condition separately. Raises BatchError if some fail."""
@@ -324,14 +338,14 @@ class AsyncExactKeys:
         conditions = conditions_of(valid, invalid, False, if_versions)
         writes = Writes(Kind.DELETE, list(valid), [None] * len(valid), conditions)
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(valid, results, lambda some: [ExactWritten(0) for _ in some], invalid)
+        return self._coding.outcomes(valid, results, deleted_of, invalid)
 
     async def renew_many(
         self,
         keys: Iterable[Key],
         ttl_s: float,
         *,
-        if_versions: Mapping[Key, int] | None = None,
+        if_versions: Mapping[Any, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Renew many keys, checking each condition separately. Raises BatchError if some fail."""
@@ -340,11 +354,11 @@ class AsyncExactKeys:
         nothing = [None] * len(valid)
         writes = Writes(Kind.RENEW, list(valid), nothing, conditions, renewal_ms_of(ttl_s))
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(valid, results, lambda some: map(written_of, some), invalid)
+        return self._coding.outcomes(valid, results, lambda some: map(written_of, some), invalid)
 
     async def add_many(
         self,
-        amounts: Mapping[Key, int],
+        amounts: Mapping[Any, int],
         *,
         ttl_s: float | None = None,
         timeout_s: float | None = None,
@@ -392,7 +406,7 @@ class AsyncExactKeys:
         call = shared.unfinished_claims.resume(call)
         try:
             with in_flight:
-                seen = SeenSet(self, shared.session, call.name, budget)
+                seen = SeenSet(self._raw, shared.session, call.name, budget)
                 return await seen.first_seen(call, options.timeout_s)
         except BaseException:
             shared.unfinished_claims.remember(call)
@@ -426,7 +440,7 @@ class AsyncExactKeys:
     @overload
     def scan(
         self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactScanOptions]
-    ) -> AsyncRange[tuple[bytes, ExactFound]]: ...
+    ) -> AsyncRange[tuple[bytes, ExactFound[V]]]: ...
 
     @overload
     def scan(
@@ -451,7 +465,9 @@ class AsyncExactKeys:
         return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), values)
 
     def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
-        return AsyncRange(position, self.more_rows if values else self.more_keys)
+        if values:
+            return AsyncRange(position, self.more_rows, self._coding.decode_row)
+        return AsyncRange(position, self.more_keys)
 
     async def more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
@@ -463,7 +479,7 @@ class AsyncExactKeys:
         """Fetch the next (key, ExactFound) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, ExactFound]:
-            return await self.get_many(keys, timeout_s=position.timeout_s)
+            return await self._raw.get_many(keys, timeout_s=position.timeout_s)
 
         return await position.rows(lambda: self.more_keys(position), get)
 
@@ -488,16 +504,23 @@ class AsyncExactKeys:
                 with writes.ids(1) as ids:
                     one = (*row, *ids)
                     try:
-                        return check_result(await writes.add(one, options, client), row)
+                        return self._checked(await writes.add(one, options, client), row)
                     except ForgottenError:
                         if tries >= FORGOTTEN_TRIES:
                             raise
                     except OperationTimeoutError as error:
                         if not is_repeated or not error.maybe_applied:
                             raise
-                        return check_result(
+                        return self._checked(
                             await self._repeat(one, options, client, error, began), row
                         )
+
+    def _checked(self, ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
+        try:
+            return check_result(ended, row)
+        except ConditionFailedError as error:
+            self._coding.decode_error(error)
+            raise
 
     async def _repeat(
         self,
@@ -631,6 +654,10 @@ def check_result(ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
 
 def written_of(ended: ExactResult) -> ExactWritten:
     return ExactWritten(ended.version)
+
+
+def deleted_of(results: Sequence[ExactResult]) -> list[ExactWritten]:
+    return [ExactWritten(0)] * len(results)
 
 
 def sum_of(ended: ExactResult) -> int:

@@ -123,7 +123,7 @@ class ExactWrites(OperationKind):
         return error_of_request(refused, True, quorum, self._traffic.retry_after_s)
 
 
-def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound:
+def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound[Any]:
     """Convert the result of a get, which has the fields of an ExactResult."""
     _, version, value, left_ms = result
     return ExactFound(value, version, left_ms / 1000 if left_ms and value is not None else None)

@@ -32,6 +32,7 @@ GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
 KEYS_PER_PAGE = 1000
 FIRST_FETCH = 50
+SHOWN_ROWS = 10
 FETCH_BYTES = 4 * 1024 * 1024  # approximate size of the values fetched per request
 PAGE_TIMEOUT_S = 10.0
 PAUSE_S = 0.1
@@ -69,7 +70,7 @@ class ScanCursor:
         self.r = None if r is None else quorum_of("r", r)
         self.timeout_s = None if timeout_s is None else timeout_of(timeout_s)
         self.degraded = False
-        self._prefix = key_bytes(prefix)
+        self.prefix = key_bytes(prefix)
         self._after = b"" if after is None else key_bytes(after)
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
@@ -79,7 +80,7 @@ class ScanCursor:
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
         wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
-            request = ClientRange(self._prefix, self._after, most, r, exact)
+            request = ClientRange(self.prefix, self._after, most, r, exact)
             done = await _page(session, request, timeout_s, self._allows_partial)
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
@@ -121,6 +122,7 @@ def size_of(found: Any) -> int:
 
 
 FetchPage = Callable[[ScanCursor], Coroutine[Any, Any, list[T]]]
+Decode = Callable[[Any], T] | None  # applies the codec to a row, as it is yielded
 
 
 class RowBuffer(Generic[T]):
@@ -151,7 +153,8 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
     Several tasks may share it; each key goes to one of them.
     """
 
-    def __init__(self, position: ScanCursor, more: FetchPage[T]) -> None:
+    def __init__(self, position: ScanCursor, more: FetchPage[T], decode: Decode[T] = None) -> None:
+        self._decode = decode
         self._rows: RowBuffer[T] = RowBuffer(position)
         self._more = more
 
@@ -164,7 +167,11 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
         while not self._rows.read:
             if not await self._rows.fetch_more(self._more):
                 raise StopAsyncIteration
-        return self._rows.read.popleft()
+        row = self._rows.read.popleft()
+        return row if self._decode is None else self._decode(row)
+
+    def __repr__(self) -> str:
+        return f"AsyncRange(prefix={self._rows.position.prefix!r})"
 
 
 class Range(Iterator[T], Generic[T]):
@@ -173,7 +180,13 @@ class Range(Iterator[T], Generic[T]):
     Several threads may share it; each key goes to one of them.
     """
 
-    def __init__(self, position: ScanCursor, fetch_more: Callable[[RowBuffer[T]], bool]) -> None:
+    def __init__(
+        self,
+        position: ScanCursor,
+        fetch_more: Callable[[RowBuffer[T]], bool],
+        decode: Decode[T] = None,
+    ) -> None:
+        self._decode = decode
         self._rows: RowBuffer[T] = RowBuffer(position)
         self._fetch_more = fetch_more
 
@@ -185,9 +198,21 @@ class Range(Iterator[T], Generic[T]):
     def __next__(self) -> T:
         while True:
             with suppress(IndexError):  # another thread may have taken the last row
-                return self._rows.read.popleft()
+                row = self._rows.read.popleft()
+                return row if self._decode is None else self._decode(row)
             if not self._fetch_more(self._rows):
                 raise StopIteration
+
+    def __repr__(self) -> str:
+        return f"Range(prefix={self._rows.position.prefix!r})"
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        """Show the next rows in a notebook, without consuming them."""
+        while len(self._rows.read) <= SHOWN_ROWS and self._fetch_more(self._rows):
+            pass
+        rows = list(self._rows.read)
+        lines = [repr(self._decode(row) if self._decode else row) for row in rows[:SHOWN_ROWS]]
+        printer.text("\n  ".join([repr(self), *lines, *["…"] * (len(rows) > SHOWN_ROWS)]))
 
 
 async def _page(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
 from dynamo_ray.client.crdt.contents import shared_contents
 from dynamo_ray.client.crdt.encoding import merged_payload
@@ -24,10 +24,11 @@ from dynamo_ray.core.versions.version import (
     is_simple,
     never_expires,
 )
-from dynamo_ray.errors import ConflictError, WrongTypeError
+from dynamo_ray.errors import WrongTypeError, shown
 from dynamo_ray.native import module
-from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes, resolver_of
+from dynamo_ray.resolvers import Resolver, Sibling, V_co, conflict_of, resolved_bytes, resolver_of
 
+PREVIEW_BYTES, PREVIEW_VALUES = 60, 3
 CONCURRENT = b""
 """The context for a put that adds a sibling and replaces nothing (rule put-modes)."""
 
@@ -45,21 +46,28 @@ def written_of(contexts: list[bytes]) -> Iterable[Written]:
     return map(Written._make, zip(contexts))
 
 
-class ExactFound(NamedTuple):
+class ExactFound(NamedTuple, Generic[V_co]):
     """The result of reading an exact key. For a missing key, `value` is None and `version` is 0.
 
     Each write gives the key a higher version number, so `version` can serve as a fencing token.
     `left_s` is a lower bound on the seconds until the value expires, or None if it never expires.
     """
 
-    value: bytes | None
+    value: V_co | None
     version: int
     left_s: float | None = None
 
     @property
     def found(self) -> bool:
-        """True if the key holds a value."""
+        """True if the key holds a value. This is also the truth value of the result."""
         return self.value is not None
+
+    def __bool__(self) -> bool:
+        return self.found
+
+    def __repr__(self) -> str:
+        value = preview([self.value])
+        return f"ExactFound(value={value}, version={self.version}, left_s={self.left_s})"
 
 
 class ExactWritten(NamedTuple):
@@ -77,7 +85,11 @@ class PyFoundBase:
     __slots__ = ("_resolver", "_seal", "_state", "degraded")
 
     def __init__(
-        self, state: bytes | None, seal: bytes, degraded: bool, resolver: Resolver | None = None
+        self,
+        state: bytes | None,
+        seal: bytes,
+        degraded: bool,
+        resolver: Resolver[Any] | None = None,
     ) -> None:
         self._state = state
         self._seal = seal
@@ -95,7 +107,7 @@ class PyFoundBase:
         return [cls(*row, resolver) for row in zip(states, seals, flags, strict=True)]
 
     @property
-    def value(self) -> bytes | None:
+    def value(self) -> Any:
         """The key's value, or None if the key does not exist.
 
         Concurrent values are merged by the client's resolver. Without one, raises ConflictError.
@@ -119,8 +131,8 @@ else:
     Kept = getattr(module(), "Kept", PyFoundBase)
 
 
-class Found(Kept):
-    """The result of a get.
+class Found(Kept, Generic[V_co]):
+    """The result of a get. It is false if the key does not exist.
 
     - `value`: the key's value, or None if the key does not exist.
     - `values`: all distinct concurrent values, in the same order for every reader.
@@ -132,38 +144,46 @@ class Found(Kept):
 
     __slots__ = ()
 
-    @property
-    def siblings(self) -> tuple[Sibling, ...]:
-        """The concurrent values with their write times, in the same order for every reader."""
-        if self._state is None:
-            return ()
-        versions = decode(self._state).versions
-        return tuple(Sibling(v.payload, v.wall_ms) for v in versions if v.kind == Kind.VALUE)
+    if TYPE_CHECKING:
+
+        @property
+        def value(self) -> V_co | None: ...
 
     @property
-    def values(self) -> tuple[bytes, ...]:
+    def siblings(self) -> tuple[Sibling[V_co], ...]:
+        """The concurrent values with their write times, in the same order for every reader."""
+        return _siblings_in(self._state)
+
+    @property
+    def values(self) -> tuple[V_co, ...]:
         """The key's concurrent values without duplicates, in the same order for every reader."""
-        state = self._state
+        state: Any = self._state
         if state is None:
             return ()
         if is_simple(state):
             return (state[PAYLOAD_AT:],) if state[KIND_AT] == Kind.VALUE else ()
-        return tuple(dict.fromkeys(sibling.value for sibling in self.siblings))
+        return tuple(dict.fromkeys(sibling.value for sibling in _siblings_in(state)))
 
     @property
     def found(self) -> bool:
         """True if the key holds a value."""
-        return bool(self.values)
+        state = self._state
+        if state is not None and is_simple(state):
+            return state[KIND_AT] == Kind.VALUE
+        return bool(_siblings_in(state))
 
-    def _chosen(self) -> bytes | None:
-        siblings = self.siblings
+    def __bool__(self) -> bool:
+        return self.found
+
+    def _chosen(self) -> Any:
+        siblings = _siblings_in(self._state)
         values = tuple(dict.fromkeys(sibling.value for sibling in siblings))
         if len(values) > 1:
             if all(map(is_shared, values)):
                 return merged_payload(values)
             siblings = folded(siblings)  # a resolver must not pick one change of a shared value
             if self._resolver is None:
-                raise ConflictError(tuple(dict.fromkeys(one.value for one in siblings)))
+                raise conflict_of(siblings)
             return self._resolver(siblings)
         return values[0] if values else None
 
@@ -184,20 +204,26 @@ class Found(Kept):
         state = self._state
         return self._seal + (EMPTY_CLOCK if state is None else clock_of(state))
 
-    def resolved(self, resolver: Resolver | None) -> bytes | None:
+    def resolved(self, resolver: Resolver[Any] | None) -> V_co | None:
         """Return the key's value, merging siblings with `resolver` instead of the client's."""
         chosen = resolver_of(resolver) or self._resolver
-        return Found(self._state, self._seal, self.degraded, chosen).value
+        found: Found[V_co] = Found(self._state, self._seal, self.degraded, chosen)
+        return found.value
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._state, self._seal, self.degraded, self._resolver)
 
     def __repr__(self) -> str:
-        values = self.values
-        what = f"{len(values)} values" if len(values) > 1 else _shown(values)
-        if values and all(map(is_shared, values)):
-            what = "shared value"
-        return f"Found({what}{', degraded' if self.degraded else ''})"
+        return f"Found({self._shown()}{', degraded' if self.degraded else ''})"
+
+    def _shown(self) -> str:
+        values: tuple[Any, ...] = self.values
+        return "shared value" if values and all(map(is_shared, values)) else preview(values)
+
+
+def _siblings_in(state: bytes | None) -> tuple[Sibling[Any], ...]:
+    versions = () if state is None else decode(state).versions
+    return tuple(Sibling(v.payload, v.wall_ms) for v in versions if v.kind == Kind.VALUE)
 
 
 def state_of(found: Found) -> State:
@@ -259,5 +285,13 @@ def folded(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple
     return (merged, *(sibling for sibling in siblings if not is_shared(sibling.value)))
 
 
-def _shown(values: Sequence[bytes]) -> str:
-    return f"value of {len(values[0])} bytes" if values else "nothing"
+def preview(values: Sequence[Any]) -> str:
+    """Return a short line that shows the values of a key."""
+    some = ", ".join(
+        f"{one[:PREVIEW_BYTES]!r}… of {len(one):,} bytes"
+        if isinstance(one, bytes) and len(one) > PREVIEW_BYTES
+        else shown(one)
+        for one in values[:PREVIEW_VALUES]
+    )
+    more = ", …" if len(values) > PREVIEW_VALUES else ""
+    return f"{len(values)} values: {some}{more}" if len(values) > 1 else some or "nothing"

@@ -11,18 +11,21 @@ from itertools import accumulate
 from operator import add, index
 from struct import Struct
 from types import NoneType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray import forks, runtime
 from dynamo_ray.client.bounds import KEY_BYTES, read_dict, read_distinct, read_items
+from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.core.versions.repeats import TIME_BYTES
+from dynamo_ray.core.versions.version import MalformedStateError, decode_clock
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError, shown
 from dynamo_ray.native import module
 
 T = TypeVar("T")
 Key = str | bytes
+K = TypeVar("K", bound=Key)  # the keys of a dict, whose type must match exactly
 Row = tuple[Any, ...]
 # Rows stored column by column: first the keys, then the other fields of puts.
 Columns = tuple[Sequence[Any], ...]
@@ -82,15 +85,32 @@ def _are_plain_keys(keys: Collection[Any]) -> bool:
     return types == {bytes}
 
 
+class InvalidValue(NamedTuple):
+    """Stands for a value of a multi-key call that the codec has refused."""
+
+    error: BadRequestError
+
+
 def value_bytes(value: Any) -> bytes:
     """Return a value as bytes. Raises WrongTypeError if it is not bytes-like."""
     if type(value) is bytes:
         return value
-    if isinstance(value, bytearray | memoryview):
+    if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
+    if isinstance(value, InvalidValue):
+        raise value.error
     raise WrongTypeError(
-        f"a value must be bytes, not {type(value).__name__}; encode it with dynamo_ray.codec(...)"
+        f"a value must be bytes, not {type(value).__name__}; to store other values, pass a codec to"
+        ' connect, such as codec="objects"'
     )
+
+
+def explain_swap(error: DynamoError, value: Any, context: Any) -> None:
+    """Reword the error of a put, if its value and its context have changed places."""
+    if context is not None and isinstance(value, bytes):
+        with suppress(MalformedStateError):
+            decode_clock(value[CLOCK_AT:])
+            error.args = ("the value is a context; pass the value first: put(key, value, context)",)
 
 
 # Put ids are generated in advance to save system calls. A forked child must not reuse them.
@@ -208,7 +228,7 @@ def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
     return read_dict(given, KEY_BYTES) if is_lazy else given
 
 
-def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
+def items_of(items: Mapping[Any, Any], caller: str = "put_many") -> Mapping[Key, Any]:
     """Return `items` as a dict, or raise WrongTypeError if it is not a mapping."""
     if not hasattr(items, "items"):
         raise WrongTypeError(

@@ -16,20 +16,22 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import uvloop
 
-from dynamo_ray import green
+from dynamo_ray import codecs, green
 from dynamo_ray.actors import inquiry
 from dynamo_ray.actors.ray_selection import is_connected, parents_ray
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.bounds import KEY_BYTES, read_into
 from dynamo_ray.client.channels import Channel, OpenChannel
+from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
 from dynamo_ray.cluster.running import only_cluster
+from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.pool import serving
@@ -80,20 +82,36 @@ class Way:
     defaults: tuple[tuple[str, Any], ...] = ()
 
 
+@overload
+def connect(
+    name: str | None = None, *, codec: None = None, **options: Unpack[ConnectOptions]
+) -> Client[bytes]: ...
+@overload
+def connect(
+    name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
+) -> Client[Any]: ...
+@overload
+def connect(
+    name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
+) -> Client[T]: ...
 def connect(
     name: str | None = None,
     *,
     address: str | Sequence[str] | None = None,
     token: str | None = None,
-    resolver: Resolver | None = None,
+    resolver: Resolver[Any] | None = None,
+    codec: Any = None,
     coordination: str = "server",
     transport: str = "wire",
     **defaults: Any,
-) -> Client:
+) -> Client[Any]:
     """Connect to the cluster `name`, or to the one at `address` ("host:port", or a list of them).
 
     If neither is given, connects to the cluster named in DYNAMO_RAY_CLUSTER, or else to the only
     running cluster. `address` also needs `token`, the cluster's client token.
+
+    Values are bytes, unless `codec` converts them: a name such as "objects", a type such as a
+    dataclass, or an object with `encode` and `decode`.
 
     `resolver` merges a key's concurrent values; without one, reading `Found.value` of such a key
     raises ConflictError. `defaults` sets r, w, strict and timeout_s for all requests.
@@ -103,24 +121,38 @@ def connect(
 
     Raises ClusterNotFoundError, AuthenticationError, BadRequestError.
     """
-    return client_of(
-        connect_args(name, address, token, resolver, coordination, transport, defaults)
-    )
+    way = connect_args(name, address, token, resolver, coordination, transport, defaults)
+    chosen = codecs.codec(bytes if codec is None else codec)
+    return client_of(way).with_options(codec=chosen)
 
 
+@overload
+async def connect_async(
+    name: str | None = None, *, codec: None = None, **options: Unpack[ConnectOptions]
+) -> AsyncClient[bytes]: ...
+@overload
+async def connect_async(
+    name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
+) -> AsyncClient[Any]: ...
+@overload
+async def connect_async(
+    name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
+) -> AsyncClient[T]: ...
 async def connect_async(
     name: str | None = None,
     *,
     address: str | Sequence[str] | None = None,
     token: str | None = None,
-    resolver: Resolver | None = None,
+    resolver: Resolver[Any] | None = None,
+    codec: Any = None,
     coordination: str = "server",
     transport: str = "wire",
     **defaults: Any,
-) -> AsyncClient:
+) -> AsyncClient[Any]:
     """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
     way = connect_args(name, address, token, resolver, coordination, transport, defaults)
-    return (await open_async(way)).share()
+    chosen = codecs.codec(bytes if codec is None else codec)
+    return (await open_async(way)).share().with_options(codec=chosen)
 
 
 def client_of(way: Way, lazily: bool = False) -> Client:

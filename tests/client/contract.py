@@ -86,7 +86,7 @@ async def a_value_that_was_put_is_found(make: Maker) -> None:
     assert (found.found, found.value, found.values) == (True, b"milk", (b"milk",))
     assert not found.degraded
     assert found.context == done.context
-    assert repr(found) == "Found(value of 4 bytes)"
+    assert repr(found) == f"Found({found.value!r})" and found
 
 
 @clause
@@ -94,7 +94,7 @@ async def get_of_absent_key_finds_nothing(make: Maker) -> None:
     found = await (await make()).get(fresh())
     assert (found.found, found.value, found.values, found.siblings) == (False, None, (), ())
     assert found.context, "an absent key should have a context too"
-    assert repr(found) == "Found(nothing)"
+    assert repr(found) == "Found(nothing)" and not found
 
 
 @clause
@@ -147,7 +147,7 @@ async def a_concurrent_put_replaces_nothing(make: Maker) -> None:
     await siblings_of(client, key, b"a", b"b", b"c")
     found = await client.get(key)
     assert set(found.values) == {b"a", b"b", b"c"}
-    assert repr(found) == "Found(3 values)"
+    assert repr(found) == f"Found(3 values: {', '.join(map(repr, found.values))})"
     now_ms = time.time() * 1000
     assert all(abs(one.wall_ms - now_ms) < 60_000 for one in found.siblings)
 

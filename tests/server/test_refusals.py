@@ -273,7 +273,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
             began = runtime.monotonic()
             with pytest.raises(OverloadedError) as caught:
                 await late.put("key", b"refused", timeout_s=timeout_s)
-            assert runtime.monotonic() - began < timeout_s + 0.25, "refused only after the others timed out"
+            assert runtime.monotonic() - began < timeout_s + 0.25, "refused too late"
             assert caught.value.retryable and caught.value.retry_after_s > 0
             for name in ("n1", "n2"):
                 cluster.wake(name)

@@ -30,6 +30,7 @@ from dynamo_ray.client.crdt.async_types import (
 )
 from dynamo_ray.client.crdt.contents import checked_items, checked_name, items_to_match, read_fields
 from dynamo_ray.client.rows import Key, key_bytes, ttl_ms_of
+from dynamo_ray.errors import shown
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
@@ -62,6 +63,11 @@ class _Shared(BlockingMethods):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._key!r})"
+
+    def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
+        """Read the contents for a notebook. `repr` must not, because loggers call it."""
+        contents = bool(self) if isinstance(self, SharedFlag) else self.read()
+        printer.text(f"{self!r}: {shown(contents)}")
 
 
 def _on_snapshot(name: str, read: Callable[[Any], Any] = lambda one: one) -> Callable[..., Any]:

@@ -1,0 +1,227 @@
+"""Applies a client's codec to the arguments and results of its calls.
+
+Everything below a client's public methods handles bytes. A blocking client encodes and decodes in
+the caller's thread, so a slow codec delays no other call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from dynamo_ray import codecs
+from dynamo_ray.client.crdt.guard import check_plain
+from dynamo_ray.client.reply_errors import outcomes_of
+from dynamo_ray.client.results import ExactFound, Found, preview, value_to_update
+from dynamo_ray.client.rows import InvalidValue, Key, items_of, key_bytes, value_bytes
+from dynamo_ray.core.crdt.header import is_shared
+from dynamo_ray.errors import (
+    NUMBER,
+    BadRequestError,
+    BatchError,
+    ConditionFailedError,
+    DecodeError,
+    DynamoError,
+    WrongTypeError,
+)
+from dynamo_ray.resolvers import Resolver, Sibling, conflict_of, resolver_of
+
+Change = Callable[[Any], Any]
+Read = Found[Any] | ExactFound[Any]
+R = TypeVar("R", bound=Read)
+
+
+class Coding:
+    """The conversions of a client without a codec, whose values are bytes."""
+
+    codec: codecs.Codec[Any] | None = None
+    encode: Callable[[Any], bytes] = staticmethod(value_bytes)
+
+    def encode_all(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        return items_of(items)
+
+    def result(self, key: Key, found: R) -> R:
+        return found
+
+    def results(self, found: dict[Any, Any]) -> dict[Any, Any]:
+        return found
+
+    @property
+    def decode_row(self) -> Callable[[tuple[bytes, Read]], Any] | None:
+        """The function that decodes a row of a scan, if one is needed."""
+        return self.codec and (lambda row: (row[0], self.result(*row)))
+
+    def outcomes(self, *results: Any) -> dict[Key, Any]:
+        """Return `outcomes_of(*results)` or raise its error, with all values decoded."""
+        try:
+            outcomes: dict[Key, Any] = outcomes_of(*results)
+        except BatchError as error:
+            self.decode_error(error)
+            raise
+        return self.results(outcomes)
+
+    def decode_error(self, error: DynamoError) -> None:
+        """Decode the values that `error` carries, in place."""
+
+    def changed(
+        self, key: Key, found: Read, change: Change, resolver: Resolver[Any] | None = None
+    ) -> Any:
+        """Call the function of an update, and return the bytes to write, or None to delete."""
+        return change(value_to_update(found, resolver) if isinstance(found, Found) else found.value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return coding_of, (self.codec or bytes,)
+
+
+BYTES = Coding()
+
+
+def coding_of(codec: Any) -> Coding:
+    """Return the conversions for a `codec` argument. Raises BadRequestError if it is invalid."""
+    chosen = codecs.codec(codec)
+    return BYTES if chosen == codecs.codec(bytes) else ObjectCoding(chosen)
+
+
+class ObjectCoding(Coding):
+    """The conversions of a client with a codec."""
+
+    codec: codecs.Codec[Any]
+
+    def __init__(self, codec: codecs.Codec[Any]) -> None:
+        self.codec = codec
+
+    def encode(self, value: Any) -> bytes:
+        if value is None:
+            raise WrongTypeError("a value cannot be None, which means no value; delete the key")
+        return self.codec.encode(value)
+
+    def decode(self, key: Key, data: bytes) -> Any:
+        if is_shared(data):
+            problem = "it holds a shared value; use shared_set, shared_dict or shared_flag"
+            raise DecodeError(key, self.codec.name, problem)
+        try:
+            return self.codec.decode(data)
+        except Exception as error:  # cloudpickle and a program's own codec can raise any
+            problem = str(error).removeprefix(f'codec("{self.codec.name}"): ')
+            if NUMBER.fullmatch(data):
+                problem = f"it holds the counter {data.decode()}; read it with codec=int"
+            elif ";" not in problem:
+                problem += "; read it with the codec that wrote it, or with codec=bytes"
+            raise DecodeError(key, self.codec.name, problem) from error
+
+    def encode_all(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        encoded: dict[Any, bytes | InvalidValue] = {}
+        for key, value in items_of(items).items():
+            try:
+                encoded[key] = self.encode(value)
+            except BadRequestError as error:
+                encoded[key] = InvalidValue(error)
+        return encoded
+
+    def result(self, key: Key, found: Read) -> Any:
+        if isinstance(found, Found):
+            return DecodedFound(found, key, self)
+        return found._replace(value=self.decode(key, found.value or b"")) if found else found
+
+    def results(self, found: dict[Any, Any]) -> dict[Any, Any]:
+        decoded, failures = self._decode_all(found)
+        if failures:
+            raise BatchError(failures, decoded)
+        return decoded
+
+    def decode_error(self, error: DynamoError) -> None:
+        if isinstance(error, BatchError):
+            for failure in error.failures.values():
+                self.decode_error(failure)
+            error.results, failures = self._decode_all(error.results)
+            error.failures |= failures
+            error.retryable &= not failures
+        elif isinstance(error, ConditionFailedError) and error.value is not None:
+            data, error.value = error.value, None
+            with suppress(DecodeError):  # the failed condition matters more
+                error.value = self.decode(error.key or b"", data)
+
+    def changed(
+        self, key: Key, found: Read, change: Change, resolver: Resolver[Any] | None = None
+    ) -> bytes | None:
+        def read() -> Any:
+            decoded = self.result(key, found)
+            return decoded.resolved(resolver) if isinstance(found, Found) else decoded.value
+
+        if isinstance(found, Found):
+            check_plain(found.values)
+        value = read()
+        if (result := change(value)) is not None:
+            return self.encode(result)
+        # `lambda cart: cart.items.append(item)` must not delete the cart.
+        if value is not None and self._differs(value, read()):
+            raise WrongTypeError(
+                "the function passed to update changed the value but returned None, so nothing was"
+                " written; return the value, or leave it unchanged to delete the key"
+            )
+        return None
+
+    def _differs(self, value: Any, original: Any) -> bool:
+        data = self.encode(original)
+        if data != self.encode(original):  # a codec that encrypts, for example
+            return (value != original) is True
+        return self.encode(value) != data
+
+    def _decode_all(self, found: dict[Any, Any]) -> tuple[dict[Any, Any], dict[Any, DynamoError]]:
+        decoded: dict[Any, Any] = {}
+        failures: dict[Any, DynamoError] = {}
+        for key, one in found.items():
+            try:
+                decoded[key] = self.result(key, one) if isinstance(one, Found | ExactFound) else one
+            except DecodeError as error:
+                failures[key] = error
+        return decoded, failures
+
+
+class DecodedFound(Found[Any]):
+    """The result of a get with a codec. It decodes on access, so `context` is always available."""
+
+    __slots__ = ("_coding", "_key", "_raw", "_value")
+
+    def __init__(self, raw: Found, key: Key, coding: ObjectCoding) -> None:
+        super().__init__(raw._state, raw._seal, raw.degraded, raw._resolver)
+        self._raw, self._key, self._coding = raw, key, coding
+        self._value: Any = None
+
+    @property
+    def value(self) -> Any:
+        # It is kept, because a program may change `found.value` in place and then put it.
+        if self._value is None:
+            self._value = self.resolved(None)
+        return self._value
+
+    @property
+    def values(self) -> tuple[Any, ...]:
+        return tuple(self._coding.decode(self._key, data) for data in self._raw.values)
+
+    @property
+    def siblings(self) -> tuple[Sibling[Any], ...]:
+        return self._decoded(self._raw.siblings)
+
+    def resolved(self, resolver: Resolver[Any] | None) -> Any:
+        resolver, values = resolver_of(resolver) or self._resolver, self._raw.values
+        if len(values) <= 1:
+            return self._coding.decode(self._key, values[0]) if values else None
+        if resolver is None:
+            distinct = {one.value: one for one in self._raw.siblings}
+            raise conflict_of(self._decoded([*distinct.values()]), key_bytes(self._key))
+        if (merged := resolver(self.siblings)) is None:
+            raise WrongTypeError("a resolver must return a value, not None; is a `return` missing?")
+        return merged
+
+    def _decoded(self, siblings: Sequence[Sibling]) -> tuple[Sibling[Any], ...]:
+        return tuple(Sibling(self._coding.decode(self._key, data), at) for data, at in siblings)
+
+    def _shown(self) -> str:
+        with suppress(DecodeError):
+            return preview(self.values)
+        return self._raw._shown()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return DecodedFound, (self._raw, self._key, self._coding)
