@@ -97,6 +97,7 @@ EXTERNAL: dict[str, set[str]] = {
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
+    "typing_extensions": {"resolvers"},  # only for type checkers
     "numpy": {"rows", "codecs"},
     "pydantic": {"codecs"},
     "greenlet": {"virtual"},

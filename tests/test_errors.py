@@ -29,6 +29,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.NotANumberError(7, b"a"), ValueError, False, {"version": 7, "value": b"a"}),
     (errors.LockBusyError(b"k", b"vm:7"), TimeoutError, True, {"key": b"k", "holder": b"vm:7"}),
     (errors.LockLostError(b"k", "why"), DynamoError, False, {"reason": "why", "holder": None}),
+    (errors.DecodeError("k", "json", "why"), ValueError, False, {"key": "k", "codec": "json"}),
     (errors.InvalidContextError(), ValueError, False, {}),
     (errors.KeyTooLargeError(1024, 2000), ValueError, False, {"limit": 1024, "size": 2000}),
     (errors.ValueTooLargeError(10, 11), ValueError, False, {"limit": 10, "size": 11}),

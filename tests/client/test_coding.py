@@ -164,7 +164,7 @@ async def test_exact_waits_and_failed_conditions_have_decoded_values(exact, raw,
     assert caught.value.value == ["first"]
     await raw.put(key + "raw", b"\xff")
     with pytest.raises(ConditionFailedError):
-        await exact.delete(key + "raw", if_version=1)
+        await exact.delete(key + "raw", if_version=0)
     with pytest.raises(BatchError) as batch:
         await exact.get_many([key, key + "raw"])
     assert batch.value.results[key].value == ["first"]
