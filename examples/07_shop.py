@@ -1,0 +1,124 @@
+"""A shop on Ray Serve that keeps selling while a storage node is killed.
+
+    pip install 'ray[serve]'
+    python examples/07_shop.py
+
+The replicas of the shop hold no state. Sessions and carts are ordinary keys, which stay writable
+during failures. Order numbers and the lock are exact keys, on which all replicas agree.
+"""
+
+import secrets
+import socket
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+import requests
+from fastapi import FastAPI, HTTPException
+from ray import serve
+
+import dynamo_ray
+
+api = FastAPI()
+
+
+@dataclass
+class Cart:
+    items: dict[str, int] = field(default_factory=dict)
+
+
+def most_of_each(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
+    """Merge carts that were changed at the same time, so that no item is lost."""
+    items: Counter[str] = Counter()
+    for sibling in siblings:
+        items |= Counter(sibling.value.items)
+    return Cart(dict(items))
+
+
+@serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0})
+@serve.ingress(api)
+class Shop:
+    def __init__(self, cluster: str) -> None:
+        self.store = dynamo_ray.connect(
+            cluster, codec="objects", resolver=dynamo_ray.last_write_wins, timeout_s=30
+        )
+        self.carts = self.store.with_options(codec=Cart, resolver=most_of_each)
+
+    def user_of(self, session: str) -> str:
+        if not (found := self.store.get(f"session:{session}")):
+            raise HTTPException(401, "please log in")
+        return found.value["user"]
+
+    @api.post("/login")
+    def login(self, user: str) -> str:
+        session = secrets.token_hex()
+        self.store.put(f"session:{session}", {"user": user, "since": datetime.now(UTC)}, ttl_s=3600)
+        return session
+
+    @api.post("/cart")
+    def choose(self, session: str, item: str, count: int = 1) -> None:
+        key = f"cart:{self.user_of(session)}"
+        self.carts.update(key, lambda cart: Cart({**(cart or Cart()).items, item: count}))
+
+    @api.post("/checkout")
+    def checkout(self, session: str) -> int | None:
+        """Turn the cart into an order, and return its number, or None if the cart is empty."""
+        user = self.user_of(session)
+        # Without the lock, a double click would order the cart twice.
+        with self.store.exact.lock(f"checkout:{user}", ttl_s=30):
+            if not (cart := self.carts.get(f"cart:{user}")):
+                return None
+            number = self.store.exact.add("last-order")
+            self.store.exact.put(f"order:{number}", {"user": user, "items": cart.value.items})
+            self.carts.delete(f"cart:{user}", context=cart.context)
+            return number
+
+
+def go_shopping(cluster: dynamo_ray.Cluster, port: int) -> None:
+    def post(path: str, **params: str):
+        reply = requests.post(f"http://127.0.0.1:{port}/{path}", params=params, timeout=120)
+        reply.raise_for_status()
+        return reply.json()
+
+    sessions = [post("login", user=user) for user in ("ada", "bob", "eve", "joe")]
+    with ThreadPoolExecutor(8) as browsers:
+        clicks = [
+            browsers.submit(post, "cart", session=session, item=item)
+            for session in sessions
+            for item in ("book", "lamp", "pen")
+        ]
+        clicks[0].result()
+        cluster.kill_node("n2")
+        print("killed the storage node n2")
+        for click in clicks:
+            click.result()
+        # Every customer clicks twice.
+        numbers = browsers.map(lambda session: post("checkout", session=session), sessions * 2)
+        placed = sorted(filter(None, numbers))
+
+    with cluster.connect(codec="objects", timeout_s=30) as store:
+        orders = [found.value for _, found in store.exact.scan("order:")]
+    print(*orders, sep="\n")
+    print(f"orders {placed} hold {sum(len(order['items']) for order in orders)} items")
+
+
+def main() -> None:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        dynamo_ray.start("webshop", nodes=3, data_dir=folder) as cluster,
+    ):
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            port = unused.getsockname()[1]
+        try:
+            serve.start(http_options={"host": "127.0.0.1", "port": port})
+            serve.run(Shop.bind(cluster.name), logging_config={"enable_access_log": False})
+            go_shopping(cluster, port)
+        finally:
+            serve.shutdown()
+
+
+if __name__ == "__main__":
+    main()
