@@ -57,17 +57,22 @@ def check_kind(
     return exact
 
 
-async def has_value(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> bool | None:
+async def has_value(
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
+) -> bool | None:
     """Return whether the exact or ordinary key has a value, or None if the read fails."""
     from dynamo_ray.errors import DynamoError
 
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
-        return bool((await get(key_bytes(key), timeout_s=min(timeout_s, PROBE_S))).found)
+        timeout_s = min(timeout_s or PROBE_S, PROBE_S)
+        return bool((await get(key_bytes(key), timeout_s=timeout_s)).found)
     return None
 
 
-async def other_kind_advice(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
+async def other_kind_advice(
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
+) -> str:
     """Return advice to add or omit --exact, for appending to a "key not found" error.
 
     Returns "" unless `key` exists in the other namespace (ordinary if `exact`, otherwise exact).
@@ -80,7 +85,7 @@ async def other_kind_advice(client: AsyncClient, key: str, exact: bool, timeout_
 
 
 async def deleted_text(
-    client: AsyncClient, key: str, exact: bool, timeout_s: float, was_there: bool | None
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None, was_there: bool | None
 ) -> str:
     name, elsewhere = render.quoted(key), await other_kind_advice(client, key, exact, timeout_s)
     return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
@@ -91,7 +96,7 @@ async def add(
     target: Target,
     amount: int = argument("The number to add; it may be negative.", default=1, metavar="N"),
     ttl: float | None = TTL,
-    timeout: float = TIMEOUT,
+    timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
@@ -118,7 +123,7 @@ async def renew(
         "The new lifetime.", default=..., metavar="SECONDS", min=0.001, max=TTL_MAX_S
     ),
     if_version: int | None = IF_VERSION,
-    timeout: float = TIMEOUT,
+    timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
@@ -184,7 +189,7 @@ class ExactWriter:
         *,
         contexts: Mapping[bytes, bytes],
         ttl_s: float | None,
-        timeout_s: float,
+        timeout_s: float | None,
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
     ) -> None:

@@ -85,8 +85,7 @@ class Target:
 
 
 TIMEOUT = option(
-    "How long to wait for an answer.",
-    default=2.0,
+    "How long to wait for an answer. Defaults to the cluster's times.timeout_s.",
     metavar="SECONDS",
     min=0.001,
     max=3599,
@@ -99,7 +98,7 @@ class Quorum:
     PANEL = QUORUM
 
     strict: bool = flag("Count only owners for the quorum, not stand-ins.")
-    timeout: float = TIMEOUT
+    timeout: float | None = TIMEOUT
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ async def keys(
     partial: bool = flag(
         "Return partial results if too few nodes answer (exit code 9).", rich_help_panel=QUORUM
     ),
-    timeout: float = TIMEOUT,
+    timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:

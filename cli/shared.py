@@ -107,7 +107,7 @@ def _name_for_json(name: Any) -> str:
 
 
 async def check_plain_write(
-    client: AsyncClient, key: str, value: bytes | None, timeout_s: float
+    client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
 ) -> bool | None:
     """Raise CommandError if writing `value` to `key` (None deletes it) would harm a shared value.
 

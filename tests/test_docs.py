@@ -275,7 +275,7 @@ def checked(line: str, page: str) -> str:
     if found is None:
         return line
     indent, expression, promise = found.groups()
-    shown = repr(ast.literal_eval(promise)) if not promise.startswith("Found") else promise
+    shown = repr(ast.literal_eval(promise)) if not re.match(r"\w+\(", promise) else promise
     return f"{indent}promised(({expression}), {shown!r}, {page + ': ' + expression!r})"
 
 

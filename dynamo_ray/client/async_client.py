@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray import runtime
-from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.batching import BatchOptions, DefaultTimeout
 from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.client.crdt.change_queue import ChangeQueue
@@ -98,7 +98,8 @@ class AsyncClient(Generic[V]):
         self._coding = BYTES
         self._opened = OpenedKeys()
         self._changes = ChangeQueue()
-        self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
+        timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
+        self._get_options = self._put_options = BatchOptions(timeout_s)
 
     def share(self) -> AsyncClient[V]:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
@@ -153,7 +154,7 @@ class AsyncClient(Generic[V]):
     @property
     def timeout_s(self) -> float:
         """The default time-out of operations, in seconds."""
-        return self._get_options.timeout_s
+        return self._shared.traffic.current_s(self._get_options.timeout_s)
 
     async def get(
         self,
@@ -443,9 +444,8 @@ class AsyncClient(Generic[V]):
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         options = self._options(self._get_options, "r", position.r, None, position.timeout_s)
         with self._in_flight:
-            return await position.keys(
-                self.session, options.request.quorum, options.timeout_s, False
-            )
+            timeout_s = self._shared.traffic.current_s(options.timeout_s)
+            return await position.keys(self.session, options.request.quorum, timeout_s, False)
 
     async def more_rows(self, position: ScanCursor) -> list[tuple[bytes, Found]]:
         """Fetch the next (key, Found) pairs of a scan. Return [] when there are no more."""
@@ -519,7 +519,8 @@ class AsyncClient(Generic[V]):
         self, timeout_s: float | None
     ) -> tuple[SharedSession, _InFlight, BatchOptions]:
         options = self._options(self._get_options, timeout_s=timeout_s)
-        return self._shared, self._in_flight, BatchOptions(options.timeout_s)
+        current_s = self._shared.traffic.current_s(options.timeout_s)
+        return self._shared, self._in_flight, BatchOptions(current_s)
 
     async def staleness(self, for_s: float = 5.0) -> Staleness:
         """Measure how likely a read is to miss a recent write, for each choice of R and W.
@@ -533,7 +534,7 @@ class AsyncClient(Generic[V]):
 
     async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""
-        timeout_s = self._options(self._get_options).timeout_s
+        timeout_s = self._shared.traffic.current_s(self._options(self._get_options).timeout_s)
         answer = await self.session.request(kind, fields, timeout_s)
         return [json.loads(one) if isinstance(one, str) else one for one in answer]
 

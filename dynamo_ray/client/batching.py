@@ -27,6 +27,10 @@ OnAnswer = Callable[[Any, bool], None]
 IsAwaited = Callable[[int], bool]
 
 
+class DefaultTimeout(float):
+    """The cluster's default time-out. It stays the default, even if that setting changes."""
+
+
 class BatchOptions(NamedTuple):
     timeout_s: float
     request: RequestOptions = NO_OPTIONS

@@ -99,7 +99,7 @@ class WriteOptions:
     ttl_s: float | None = None
     w: int | None = None
     strict: bool = False
-    timeout_s: float = 2.0
+    timeout_s: float | None = None
 
 
 async def write_all(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar
 
-from dynamo_ray.codecs import CodecLike
+from dynamo_ray.codecs import Codec, CodecLike
 from dynamo_ray.resolvers import Resolver
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Buffer = bytearray | memoryview  # accepted in the place of bytes
-TypedCodec = type[T] | CodecLike[T]
+TypedCodec = type[T] | Codec[T] | CodecLike[T]
 Coordination = Literal["server", "client"]
 Transport = Literal["wire", "ray"]
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from dynamo_ray.client.batching import IsAwaited, OnAnswer
+from dynamo_ray.client.batching import DefaultTimeout, IsAwaited, OnAnswer
 from dynamo_ray.client.channels import Channel, Channels
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.session import Session
@@ -181,7 +181,11 @@ class FlowControl:
         return None if self._is_default(timeout_s) else timeout_s
 
     def _is_default(self, timeout_s: float) -> bool:
-        return timeout_s == self.usual_s
+        return type(timeout_s) is DefaultTimeout or timeout_s == self.usual_s
+
+    def current_s(self, timeout_s: float) -> float:
+        """Return `timeout_s`, or the cluster's current setting if it is the default."""
+        return self.usual_s if self._is_default(timeout_s) else timeout_s
 
     def began(self, weight: int, since: float) -> float:
         now = self.loop.time()

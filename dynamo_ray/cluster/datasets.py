@@ -61,7 +61,7 @@ from dynamo_ray.errors import (
     DynamoError,
     WrongTypeError,
 )
-from dynamo_ray.resolvers import Sibling, resolved_bytes
+from dynamo_ray.resolvers import Sibling, conflict_of, resolved_bytes
 from dynamo_ray.rows import catalog
 from dynamo_ray.rows.column_types import ColumnTypes, types_of
 from dynamo_ray.rows.encoding import Unreadable
@@ -455,7 +455,7 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
             # Some codecs, such as JSON, can also decode text.
             is_text = read.decodes and isinstance(merged, str)
             return decode(merged if is_text else resolved_bytes(merged))
-        raise ConflictError([one.value for one in siblings], key)
+        raise conflict_of(siblings, key)
     except ConflictError as error:
         raise ConflictError(error.siblings, key) from None
     except Exception as error:

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, Unpack
+from typing import Any, Literal, Unpack, overload
 
 from dynamo_ray import profiles
 from dynamo_ray.actors import ray_selection
@@ -23,6 +23,7 @@ from dynamo_ray.admin.scan import scan as scan_keys
 from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.options import ClientOptions, T, TypedCodec
 from dynamo_ray.client.rows import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.cluster import backups, directory, following
 from dynamo_ray.cluster import redis_port as redis
@@ -38,6 +39,7 @@ from dynamo_ray.cluster.connecting import (
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, kill_error, only_cluster
+from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
@@ -85,13 +87,24 @@ class Cluster(NodeChanges):
         self.encrypt = encrypt
         self._owns_ray = self._is_stopped = False
 
-    def connect(self, **options: Any) -> Client:
+    @overload
+    def connect(self, *, codec: None = None, **options: Unpack[ClientOptions]) -> Client[bytes]: ...
+
+    @overload
+    def connect(self, *, codec: CodecName, **options: Unpack[ClientOptions]) -> Client[Any]: ...
+
+    @overload
+    def connect(self, *, codec: TypedCodec[T], **options: Unpack[ClientOptions]) -> Client[T]: ...
+
+    def connect(self, **options: Any) -> Client[Any]:
         """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
         from dynamo_ray.cluster.connecting import connect
 
+        where: dict[str, Any] = {"address": self.addresses, "token": self.token}
         if options.keys() & {"coordination", "transport"}:
-            return connect(self.name, **options)
-        return connect(address=self.addresses, token=self.token, **options)
+            where = {"name": self.name}
+        client: Client[Any] = connect(**where, **options)
+        return client
 
     def status(self) -> Status:
         """Query every member and return the cluster's status. Takes at most about two seconds."""

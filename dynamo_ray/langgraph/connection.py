@@ -256,16 +256,16 @@ class BlockingConnection(Connection):
         return hold
 
     async def acquire(self, lock: LockDriver) -> None:
-        acquire_blocking(lock, self.client.exact)
+        acquire_blocking(lock, self.client._raw.exact)
 
     async def release(self, lock: LockDriver) -> None:
-        release_blocking(lock, self.client.exact)
+        release_blocking(lock, self.client._raw.exact)
 
     async def sleep(self, seconds: float) -> None:
         threading.Event().wait(seconds)
 
     async def _call(self, name: str, *args: Any, **options: Any) -> Any:
-        return getattr(self.client.exact, name)(*args, **options)
+        return getattr(self.client._raw.exact, name)(*args, **options)
 
     async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]:
         return list(self.client.exact.keys(prefix, after=after, limit=limit))
@@ -308,16 +308,16 @@ class AsyncConnection(Connection):
         return lambda: lock
 
     async def acquire(self, lock: LockDriver) -> None:
-        await lock.acquire(self.client.exact)
+        await lock.acquire(self.client._raw.exact)
 
     async def release(self, lock: LockDriver) -> None:
-        await lock.release(self.client.exact)
+        await lock.release(self.client._raw.exact)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     async def _call(self, name: str, *args: Any, **options: Any) -> Any:
-        return await getattr(self.client.exact, name)(*args, **options)
+        return await getattr(self.client._raw.exact, name)(*args, **options)
 
     async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]:
         return [key async for key in self.client.exact.keys(prefix, after=after, limit=limit)]

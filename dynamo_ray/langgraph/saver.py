@@ -60,7 +60,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def __init__(
         self,
-        client: Client | AsyncClient,
+        client: Client[Any] | AsyncClient[Any],
         *,
         prefix: str = "langgraph",
         ttl_s: float | None = None,

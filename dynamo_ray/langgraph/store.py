@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from langgraph.store.base import (
     BaseStore,
@@ -48,7 +49,7 @@ class DynamoRayStore(BaseStore):
 
     def __init__(
         self,
-        client: Client | AsyncClient,
+        client: Client[Any] | AsyncClient[Any],
         *,
         prefix: str = "langgraph",
         ttl: TTLConfig | None = None,

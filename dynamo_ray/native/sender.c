@@ -135,7 +135,9 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
         if (PyObject_IsTrue(PyTuple_GET_ITEM(request, i))) return PyErr_Occurred() ? -1 : 0;
     double timeout_s = PyFloat_AsDouble(PyTuple_GET_ITEM(options, 0));
     if (!(timeout_s >= sender->min_timeout_s)) return PyErr_Occurred() ? -1 : 0;
-    if (timeout_s == sender->default_s) timeout_s = sender->extended_s;
+    bool is_default = !PyFloat_CheckExact(PyTuple_GET_ITEM(options, 0)) &&
+                      PyFloat_Check(PyTuple_GET_ITEM(options, 0)); /* a DefaultTimeout */
+    if (is_default || timeout_s == sender->default_s) timeout_s = sender->extended_s;
     uint64_t kind = is_exact ? CLIENT_EXACT : PyTuple_GET_SIZE(row) > 1 ? CLIENT_PUT : CLIENT_GET;
     *operation = (Operation){.row = row, .options = options, .kind = kind,
                              .timeout_ms = (uint64_t)(timeout_s * 1000),

@@ -238,3 +238,12 @@ def test_notebook_shows_values(blocking):
     rows = blocking.scan("shown:")
     assert in_notebook(rows).endswith("(b'shown:09', Found({'n': 9}))\n  …")
     assert len(list(rows)) == 12
+
+
+def test_locks_and_langgraph_ignore_the_codec(blocking):
+    from dynamo_ray.langgraph.store import DynamoRayStore
+
+    with blocking.exact.lock(key := fresh()), pytest.raises(dynamo_ray.LockBusyError):
+        blocking.exact.lock(key, wait_s=0).__enter__()
+    DynamoRayStore(blocking).put(("u",), "ada", {"n": 1})
+    assert DynamoRayStore(blocking.with_options(codec=bytes)).get(("u",), "ada").value == {"n": 1}

@@ -444,5 +444,6 @@ class TooLargeError(ValueTooLargeError):
     def __init__(self, limit: int, size: int, advice: str = SHRINK) -> None:
         super().__init__(limit, size)
         self.args = (
-            f"the shared value would have {size:,} bytes but the limit is {limit:,}; {advice}",
+            f"the shared value would have {size:,} bytes but the limit is {limit:,}; {advice}, or"
+            " raise the setting limits.value_bytes",
         )

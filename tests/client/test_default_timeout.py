@@ -1,0 +1,51 @@
+"""Tests of the difference between the cluster's default time-out and one that is given."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray import DynamoError, runtime
+from dynamo_ray.core.settings import settings_from
+from tests.server.loopback import Loopback, run
+
+SETTINGS = settings_from({"times": {"suspect_s": 9.0}})
+
+
+def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path):
+    async def story():
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
+            client = await cluster.connect()
+
+            def hang(old):
+                for name in cluster.nodes:
+                    cluster.hang(name)
+                return b""
+
+            began = runtime.monotonic()
+            with pytest.raises(DynamoError):
+                await client.update("key", hang, timeout_s=SETTINGS.times.timeout_s)
+            assert runtime.monotonic() - began < 3
+
+    run(story())
+
+
+def test_connected_client_follows_a_changed_default(tmp_path):
+    async def story():
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
+            client = await cluster.connect()
+            times = replace(SETTINGS.times, timeout_s=5.0)
+            client.session.settings = replace(SETTINGS, times=times)
+            assert client.timeout_s == 5
+            for _ in range(3):  # the last takes the fast path
+                await client.put("key", b"value")
+            for name in cluster.nodes:
+                cluster.hang(name)
+            get = asyncio.ensure_future(client.get("key"))
+            await asyncio.sleep(3)
+            assert not get.done()
+            for name in cluster.nodes:
+                cluster.wake(name)
+            assert (await get).value == b"value"
+
+    run(story())
