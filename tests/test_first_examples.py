@@ -31,8 +31,8 @@ def blocks(text: str) -> str:
 
 EXAMPLES = {
     "README.md": blocks(README),
-    # The later sections run in other processes, where this test cannot add siblings.
-    "guide.md": blocks(PAGES["docs/guide.md"].partition("## Inside Ray")[0]),
+    # This test cannot add siblings to encoded objects, or in other processes.
+    "guide.md": blocks(PAGES["docs/guide.md"].partition("## Codecs")[0]),
     "docstring": "import dynamo_ray\n"
     + textwrap.dedent("".join(re.findall(r"^    .*\n", dynamo_ray.__doc__ or "", re.MULTILINE))),
     **{path.name: path.read_text("utf-8") for path in sorted(ROOT.glob("examples/0[123]_*.py"))},

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
@@ -51,7 +51,7 @@ from dynamo_ray.cluster.connecting import (
     run_in_thread,
     with_address,
 )
-from dynamo_ray.codecs import CodecLike
+from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.core.crdt.header import is_shared
 from dynamo_ray.errors import (
@@ -71,7 +71,7 @@ from dynamo_ray.rows.writing import key_columns, keys_of, python_cells, row_item
 if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
     from dynamo_ray.rows.reading import TableBuilder
 
-AnyCodec = str | type[Any] | CodecLike[Any]
+AnyCodec = CodecName | type[Any] | Codec[Any] | CodecLike[Any]
 # With keys and values, these codecs pass bytes to a resolver, and let pyarrow choose the types.
 BASIC_CODECS = (None, "bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle")
 JSON_ROWS = (None, "json")
@@ -221,7 +221,8 @@ def _resolved(codec: AnyCodec | None) -> AnyCodec | None:
     if codec is None:
         return None
     found = codec_named(codec)
-    return found.name if found.name in BASIC_CODECS and found == codec_named(found.name) else found
+    name = cast(CodecName, found.name)
+    return name if name in BASIC_CODECS and found == codec_named(name) else found
 
 
 def _key_names(key: Any) -> tuple[str, ...]:
@@ -333,7 +334,8 @@ def _options(given: dict[str, Any]) -> WriteOptions:
             )
     options = WriteOptions(**given)
     ttl_ms_of(options.ttl_s)
-    timeout_of(options.timeout_s)
+    if options.timeout_s is not None:
+        timeout_of(options.timeout_s)
     if options.w is not None:
         quorum_of("w", options.w)
     return replace(options, strict=bool_of("strict", options.strict))

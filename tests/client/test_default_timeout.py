@@ -9,7 +9,7 @@ from dynamo_ray import DynamoError, runtime
 from dynamo_ray.core.settings import settings_from
 from tests.server.loopback import Loopback, run
 
-SETTINGS = settings_from({"times": {"suspect_s": 9.0}})
+SETTINGS = settings_from({"times": {"suspect_s": 9.0, "timeout_s": 0.5}})
 
 
 def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path):
@@ -25,7 +25,7 @@ def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path)
             began = runtime.monotonic()
             with pytest.raises(DynamoError):
                 await client.update("key", hang, timeout_s=SETTINGS.times.timeout_s)
-            assert runtime.monotonic() - began < 3
+            assert runtime.monotonic() - began < 1
 
     run(story())
 
@@ -39,10 +39,11 @@ def test_connected_client_follows_a_changed_default(tmp_path):
             assert client.timeout_s == 5
             for _ in range(3):  # the last takes the fast path
                 await client.put("key", b"value")
+                await asyncio.sleep(0.2)
             for name in cluster.nodes:
                 cluster.hang(name)
             get = asyncio.ensure_future(client.get("key"))
-            await asyncio.sleep(3)
+            await asyncio.sleep(1)
             assert not get.done()
             for name in cluster.nodes:
                 cluster.wake(name)
