@@ -75,6 +75,8 @@ def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
             new[name] = max(new[name], least)
 
     siblings = min(8 * new["limits.value_bytes"], SAFE_BYTES)
+    if "limits.frame_bytes" in chosen:
+        siblings = min(siblings, new["limits.frame_bytes"] // 2)
     follow("limits.sibling_bytes", "limits.value_bytes", siblings)
     for name in _PAYLOADS:
         if new[name] <= MAX_BYTES:

@@ -16,6 +16,7 @@ from dynamo_ray.core.setting_changes import (
     nested,
     steps,
     weakenings,
+    with_values,
 )
 from dynamo_ray.core.settings import MIB, Settings, SettingsError
 
@@ -66,6 +67,12 @@ def test_bounds(name, value, expected):
 
 def test_lower_r_is_harmless_while_the_quorums_overlap():
     assert not any(weakenings(Settings(r=3), OLD))
+
+
+@pytest.mark.parametrize("frame_mib", [16, 24])
+def test_siblings_rise_only_as_far_as_a_given_frame_allows(frame_mib):
+    new = with_values(OLD, {"limits": {"value_bytes": 4 * MIB, "frame_bytes": frame_mib * MIB}})
+    assert new.limits.sibling_bytes == frame_mib * MIB // 2
 
 
 def test_dependent_settings_rise_unless_they_are_given():
