@@ -11,6 +11,7 @@ from typing import Any
 from unicodedata import normalize
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal
+from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
 from dynamo_ray.rows.encoding import DECOMPOSED, UNUSUAL_KEYS, RowEncoder
 
 from .exits import UsageError

@@ -102,7 +102,15 @@ def _distinct(items: list[Any]) -> list[Any]:
     try:
         return [item for _, item in dict.fromkeys((type(item), item) for item in items)]
     except TypeError:  # unhashable
-        return [item for at, item in enumerate(items) if items.index(item) == at]
+        typed = list(map(_with_types, items))
+        return [item for at, item in enumerate(items) if typed.index(typed[at]) == at]
+
+
+def _with_types(item: Any) -> Any:
+    """Return a form of `item` for comparisons in which 1, 1.0 and True differ, as in JSON."""
+    if isinstance(item, dict):
+        return {name: _with_types(one) for name, one in item.items()}
+    return type(item), list(map(_with_types, item)) if isinstance(item, list | tuple) else item
 
 
 def _json_list(value: Any) -> list[Any]:

@@ -115,3 +115,9 @@ def test_moved_modules_are_importable_by_old_names() -> None:
         assert importlib.import_module(before) is importlib.import_module(now)
     for name in (b"found\nFound", b"core.charter\nCharter", b"core.ring\nMember"):
         assert pickle.loads(b"cdynamo_ray.%s\n." % name).__name__ == name.split(b"\n")[1].decode()
+
+
+def test_names_of_the_row_encoding_are_importable_from_their_old_module() -> None:
+    from cli.items import Number, lookup
+
+    assert lookup({"a": [Number("1.50")]}, "a.0").usual() == "1.5"

@@ -78,3 +78,9 @@ def test_resolver_is_not_called_if_nothing_was_found() -> None:
         assert one.value == b"v" == one.resolved(never)
     with pytest.raises(dynamo_ray.WrongTypeError, match="resolver must be a function"):
         nothing.resolved(5)  # type: ignore[arg-type]
+
+
+def test_union_of_decoded_lists_keeps_equal_items_of_different_types() -> None:
+    one, other = [0, {"a": [1], "b": 2}], [False, {"b": 2, "a": [1]}, {"a": [True], "b": 2}]
+    merged = union_of_sets([Sibling(one, 0), Sibling(other, 0)])
+    assert repr(merged) == repr([*one, False, other[2]])

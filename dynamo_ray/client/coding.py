@@ -154,6 +154,11 @@ class ObjectCoding(Coding):
         value = read()
         if (result := change(value)) is not None:
             return self.encode(result)
+        if value is None and found:  # `lambda old: old` must not delete a stored null
+            raise WrongTypeError(
+                "the key holds a null and the function passed to update returned None, so nothing"
+                " was written; return a value, or call delete"
+            )
         # `lambda cart: cart.items.append(item)` must not delete the cart.
         if value is not None and self._differs(value, read()):
             raise WrongTypeError(

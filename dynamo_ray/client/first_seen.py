@@ -176,7 +176,10 @@ class SeenSet:
         self, exact: AsyncExactKeys, session: Session, name: bytes, budget: TimeBudget
     ) -> None:
         if (excess := len(ID_PREFIX + name) - session.settings.limits.key_bytes) > 0:
-            raise BadRequestError(f"the set's name is {excess} bytes too long; use a shorter one")
+            raise BadRequestError(
+                f"the set's name is {excess} bytes too long; use a shorter one, or raise the"
+                " setting limits.key_bytes"
+            )
         self._session, self._budget = session, budget
         self._stored = StoredSet(exact, name, self._budget)
         self._may_have_claimed = False

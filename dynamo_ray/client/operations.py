@@ -330,7 +330,7 @@ class OperationKind(ABC):
         share_keys, left = share // self.key_weight, len(columns[0]) - start
         if left <= share_keys + share_keys // 4:  # a small rest is not worth a request of its own
             share_keys = left
-        keys = max(1, min(keys, self.max_keys, share_keys))
+        keys = max(1, min(keys, self.max_keys, share_keys, self._settings.limits.batch_keys))
         return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
 
     @property

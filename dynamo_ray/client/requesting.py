@@ -263,7 +263,7 @@ class Request:
             refused = Refused(
                 Code.BAD_REQUEST,
                 "the request exceeds the maximum size of a network message; send fewer or smaller"
-                " values at a time",
+                " values at a time, or raise the setting limits.frame_bytes",
             )
             self._perform(self._attempts.on_reply(refused))
         else:

@@ -247,3 +247,12 @@ def test_locks_and_langgraph_ignore_the_codec(blocking):
         blocking.exact.lock(key, wait_s=0).__enter__()
     DynamoRayStore(blocking).put(("u",), "ada", {"n": 1})
     assert DynamoRayStore(blocking.with_options(codec=bytes)).get(("u",), "ada").value == {"n": 1}
+
+
+@with_both_clients("plain", "exact")
+async def test_update_that_changes_nothing_keeps_a_stored_null(client, raw, key):
+    await client.update(key, lambda old: old)
+    await raw.put(key, b"null")
+    with pytest.raises(WrongTypeError, match="holds a null"):
+        await client.update(key, lambda old: old)
+    assert (await raw.get(key)).value == b"null"

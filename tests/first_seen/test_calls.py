@@ -168,7 +168,7 @@ def test_invalid_names_are_reported_as_such(tmp_path):
     async def scenario(cluster, exact):
         with pytest.raises(WrongTypeError, match="call_id must be str or bytes"):
             await exact.first_seen(["a"], call_id=3)
-        with pytest.raises(BadRequestError, match="name is 1 bytes too long"):
+        with pytest.raises(BadRequestError, match=r"name is 1 bytes too long.*limits\.key_bytes"):
             await exact.first_seen(["a"], name="x" * (1025 - len(first_seen.ID_PREFIX)))
 
     on_cluster(tmp_path, scenario)

@@ -115,7 +115,7 @@ def checked_fields(given: Mapping[str, Any], max_bytes: int) -> dict[str, Field]
         error = ValueTooLargeError(max_bytes, size)
         error.args = (
             f"the fields to assign have more than the limit of {max_bytes:,} bytes; use a key for"
-            " each large value",
+            " each large value, or raise the setting limits.value_bytes",
         )
         raise error
     return {checked_name(name): _packed(name, value) for name, value in given.items()}
