@@ -126,6 +126,9 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
             risk = f"{event} can lose acknowledged writes"
         elif name == "times.sync_s" and after > before and new.durability != "synced":
             risk = "a power loss can lose more acknowledged writes"
+        elif name == "times.tick_s" and after > max(before, new.times.sync_s):
+            if new.durability != "synced":
+                risk = "the log is synced only once per tick, so a power loss can lose more writes"
         elif name in _PAYLOADS[:2] and after > max(before, SAFE_BYTES):
             risk = "the siblings of a key can become too large to read"
         if risk:

@@ -57,6 +57,8 @@ def test_table_says_how_each_setting_can_change(name):
         ("limits.value_bytes", 33 * MIB, "no"),
         ("limits.batch_bytes", 33 * MIB, "no"),
         ("limits.batch_keys", 999, "no"),
+        ("times.tick_s", 1.0, "yes"),
+        ("times.tick_s", 100.0, "force"),
         ("r", 4, "no"),
         ("w", 2, "yes"),
     ],
