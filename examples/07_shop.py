@@ -67,13 +67,14 @@ class Shop:
     def checkout(self, session: str) -> int | None:
         """Turn the cart into an order, and return its number, or None if the cart is empty."""
         user = self.user_of(session)
-        # Without the lock, a double click would order the cart twice.
+        # Without the lock, a double click would order the cart twice. With `strict`, the next
+        # holder sees the delete even during a network split.
         with self.store.exact.lock(f"checkout:{user}", ttl_s=30):
-            if not (cart := self.carts.get(f"cart:{user}")):
+            if not (cart := self.carts.get(f"cart:{user}", strict=True)):
                 return None
             number = self.store.exact.add("last-order")
             self.store.exact.put(f"order:{number}", {"user": user, "items": cart.value.items})
-            self.carts.delete(f"cart:{user}", context=cart.context)
+            self.carts.delete(f"cart:{user}", context=cart.context, strict=True)
             return number
 
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import pyarrow as pa
 
@@ -32,6 +32,7 @@ from dynamo_ray.client.bulk_write import (
     write_all,
 )
 from dynamo_ray.client.crdt.contents import shared_contents
+from dynamo_ray.client.options import PutOptions
 from dynamo_ray.client.results import shown_at
 from dynamo_ray.client.rows import (
     Key,
@@ -179,7 +180,7 @@ def write_dataset(
     key: str | Sequence[str] | None = None,
     prefix: Key = b"",
     codec: AnyCodec | None = None,
-    **manner: Any,
+    **manner: Unpack[PutOptions],
 ) -> Tally:
     """Write every row of a Ray Dataset to a cluster; return the counts of objects and bytes.
 
@@ -202,7 +203,7 @@ def write_dataset(
             'columns must be the names of the key column and the value column, such as ("id",'
             f' "blob"), not {columns!r}; to store whole rows, pass key="id"'
         )
-    columns, options = (columns[0], columns[1]), _options(manner)
+    columns, options = (columns[0], columns[1]), _options(dict(manner))
     names, key_prefix = _key_names(key), key_bytes(prefix)
     if names and columns != KEY_AND_VALUE:
         raise BadRequestError("pass key= to store whole rows, or columns= for one column, not both")
