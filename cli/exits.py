@@ -72,6 +72,8 @@ def _code_of(error: BaseException) -> Exit | None:
         (errors.OverloadedError, Exit.UNAVAILABLE),
         (errors.ConflictError, Exit.CONFLICT),
         (errors.ConditionFailedError, Exit.NOT_MET),
+        (errors.LockBusyError, Exit.NOT_MET),
+        (errors.LockLostError, Exit.DEGRADED),
         (errors.ClusterNotFoundError, Exit.CANNOT_CONNECT),
         (errors.AuthenticationError, Exit.CANNOT_CONNECT),
         (errors.ClusterExistsError, Exit.REFUSED),

@@ -91,11 +91,12 @@ class AsyncClient(Generic[V]):
     raises BatchError, whose `failures` maps each failed key to its error.
     """
 
+    _coding = BYTES
+
     def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
-        self._coding = BYTES
         self._opened = OpenedKeys()
         self._changes = ChangeQueue()
         timeout_s = DefaultTimeout(self._shared.traffic.usual_s)

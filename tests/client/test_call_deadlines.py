@@ -60,6 +60,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "exact.add": lambda client: client.exact.add("number"),
     "exact.renew": lambda client: client.exact.renew("key", 600),
     "exact.wait": lambda client: client.exact.wait("key", after=0, timeout_s=TIMEOUT_S),
+    "exact.lock": lambda client: hold(client.exact.lock(fresh(), wait_s=0)),
     "exact.update": lambda client: client.exact.update(fresh(), change),
     "exact.get_many": lambda client: client.exact.get_many(MANY),
     "exact.put_many": lambda client: client.exact.put_many(dict.fromkeys(MANY, b"value")),
@@ -77,6 +78,17 @@ def all_of(rows: Any) -> Any:
         return [row async for row in rows]
 
     return read() if hasattr(rows, "__aiter__") else list(rows)
+
+
+def hold(lock: Any) -> Any:
+    async def hold_async() -> None:
+        async with lock:
+            pass
+
+    if isinstance(lock, dynamo_ray.AsyncLock):
+        return hold_async()
+    with lock:
+        return None
 
 
 def test_every_client_method_is_covered() -> None:

@@ -97,11 +97,11 @@ PROGRAM = """
 from dynamo_ray import Client
 
 def use(client: Client) -> None:
-    reveal_type(client.get("k"))  # Found
+    reveal_type(client.get("k"))  # Found[bytes]
     reveal_type(client.exact.add("k"))  # int
-    reveal_type(client.get_many(["k"]))  # dict[str | bytes, Found]
+    reveal_type(client.get_many(["k"]))  # dict[str | bytes, Found[bytes]]
     reveal_type(client.keys("k"))  # Range[bytes]
-    reveal_type(client.scan("k"))  # Range[tuple[bytes, Found]]
+    reveal_type(client.scan("k"))  # Range[tuple[bytes, Found[bytes]]]
     reveal_type(client.scan("k", values=False))  # Range[bytes]
     client.get()  # Missing positional argument "key" in call to "get" of "Client"
     client.get("k", w=1)  # Unexpected keyword argument "w" for "get" of "Client"

@@ -158,6 +158,9 @@ class Stage:
         down = frozenset(a.node for a in self.actors.values() if a.machine is None)
         for name, actor in self.actors.items():
             if actor.machine is not None:
+                # A server exchanges views when it reconnects. Here, all views are always equal.
+                for node in actor.machine.contact.interrupted - down:
+                    actor.machine.contact.on_exchanged(node)
                 self._node_out(name, actor.machine.on_tick(self._ms(), self._ms(), down))
             self._play()
 
