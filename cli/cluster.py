@@ -140,6 +140,9 @@ def _start(
         check_free(shape.arguments(), site.host or "127.0.0.1")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
+        if as_json:
+            plan = {"name": name, "data_dir": str(folder), "ray_address": ray_address}
+            render.show_json({"dry_run": True, **plan})
         return None
     begin = partial(_start_members, name, shape, site, folder, exist_ok)
     if ray_address:

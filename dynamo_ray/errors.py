@@ -130,11 +130,12 @@ class ConditionFailedError(DynamoError):
     def __init__(
         self,
         version: int,
-        value: bytes | None,
+        value: Any,
         expected: int | None = None,
         key: str | bytes | None = None,
     ) -> None:
-        held = "" if value is None else f": {value[:30]!r}"
+        start = repr(value[:30]) if isinstance(value, bytes) else shown(value)
+        held = "" if value is None else f": {start}"
         if version and not expected:
             problem = f"exists already{held} (version {version}); nothing was changed"
         else:
@@ -178,7 +179,7 @@ class LockBusyError(DynamoError, TimeoutError):
     def __init__(self, key: bytes, holder: bytes) -> None:
         super().__init__(
             f"the lock {_named(key)} is held by {_named(holder)};"
-            " try again later, or pass a longer wait_s"
+            " try again later, pass a longer wait_s, or choose another key if this one holds data"
         )
         self.key = key
         self.holder = holder

@@ -110,6 +110,8 @@ def _with_types(item: Any) -> Any:
     """Return a form of `item` for comparisons in which 1, 1.0 and True differ, as in JSON."""
     if isinstance(item, dict):
         return {name: _with_types(one) for name, one in item.items()}
+    if hasattr(item, "tolist"):  # `==` of numpy arrays gives no truth value
+        return type(item), _with_types(item.tolist())
     return type(item), list(map(_with_types, item)) if isinstance(item, list | tuple) else item
 
 

@@ -62,6 +62,7 @@ class Tally:
     """The progress and outcome of a bulk write.
 
     - `objects`, `bytes`: the number of items written, and the total size of their values.
+    - `retried`: the number of times that an item was sent again after a temporary error.
     - `refused`: the number of items that were invalid or could not be written.
     - `refusals`, `failures`: the reasons, for the first 1,000 such items.
     - `passed`: how many items at the start of the input are finished (written, or failed
@@ -77,9 +78,9 @@ class Tally:
     refused: int = 0
     refusals: list[Refusal] = field(default_factory=list)
     failures: dict[Any, DynamoError] = field(default_factory=dict)
-    passed: int = field(default=0, compare=False)
-    left: int = field(default=0, compare=False)
-    waits_for: DynamoError | None = field(default=None, compare=False)
+    passed: int = field(default=0, compare=False, repr=False)
+    left: int = field(default=0, compare=False, repr=False)
+    waits_for: DynamoError | None = field(default=None, compare=False, repr=False)
     stopped: DynamoError | None = None
 
     def refuse(self, refusal: Refusal) -> None:

@@ -141,6 +141,9 @@ class ObjectCoding(Coding):
             data, error.value = error.value, None
             with suppress(DecodeError):  # the failed condition matters more
                 error.value = self.decode(error.key or b"", data)
+                error.args = ConditionFailedError(
+                    error.version, error.value, error.expected, error.key
+                ).args
 
     def changed(
         self, key: Key, found: Read, change: Change, resolver: Resolver[Any] | None = None

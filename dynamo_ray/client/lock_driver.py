@@ -59,7 +59,8 @@ class LockDriver:
         machine = self.machine
         match machine.loss(runtime.uptime_s()):
             case Loss.TAKEN:
-                return LockLostError(self.key, "it is held by another process", machine.rival)
+                how = "it is held by another process, or its key was overwritten"
+                return LockLostError(self.key, how, machine.rival)
             case Loss.REMOVED:
                 return LockLostError(self.key, "it has expired, or was released by another process")
             case Loss.NOT_RENEWED:

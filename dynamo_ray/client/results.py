@@ -60,7 +60,7 @@ class ExactFound(NamedTuple, Generic[V_co]):
     @property
     def found(self) -> bool:
         """True if the key holds a value. This is also the truth value of the result."""
-        return self.value is not None
+        return self.value is not None or self.version > 0  # a codec may decode a null
 
     def __bool__(self) -> bool:
         return self.found

@@ -99,9 +99,12 @@ def value_bytes(value: Any) -> bytes:
         return bytes(value)
     if isinstance(value, InvalidValue):
         raise value.error
+    kind = type(value)
+    is_record = hasattr(kind, "__dataclass_fields__") or hasattr(kind, "model_fields")
+    codec = kind.__name__ if is_record else '"objects"'
     raise WrongTypeError(
-        f"a value must be bytes, not {type(value).__name__}; to store other values, pass a codec to"
-        ' connect, such as codec="objects"'
+        f"a value must be bytes, not {kind.__name__}; to store other values, pass a codec to"
+        f" connect or with_options, such as codec={codec}"
     )
 
 

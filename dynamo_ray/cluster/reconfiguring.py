@@ -60,7 +60,8 @@ def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: fl
     for name in names or ():
         if name not in known:
             raise BadRequestError(
-                f"cluster {cluster!r} has no member {name!r}; choose from {', '.join(known)}"
+                f"cluster {cluster!r} has no member {name!r}; choose from {', '.join(known)},"
+                " or name no member to restart all"
             )
     members = _to_restart(observed, set(known if names is None else names))
     if not dry_run:

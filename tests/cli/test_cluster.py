@@ -204,6 +204,7 @@ def test_start_as_json_has_no_token(dr: Command, fake: FakeRay) -> None:
 def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts", "--dry-run")
     assert done.code == 0 and "5 nodes, N=3 R=2 W=2" in done.err
+    assert json.loads(dr("start", "carts", "--dry-run", "--json").out)["name"] == "carts"
     assert fake.started == [] and list_profiles() == []
 
 

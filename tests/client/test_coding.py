@@ -5,8 +5,10 @@ import json
 import os
 import pickle
 import threading
+from dataclasses import make_dataclass
 from types import SimpleNamespace
 
+import numpy
 import pytest
 
 import dynamo_ray
@@ -256,3 +258,29 @@ async def test_update_that_changes_nothing_keeps_a_stored_null(client, raw, key)
     with pytest.raises(WrongTypeError, match="holds a null"):
         await client.update(key, lambda old: old)
     assert (await raw.get(key)).value == b"null"
+
+
+@with_both_clients("plain", "exact")
+async def test_key_that_holds_a_null_is_found(client, raw, key):
+    await raw.put(key, b"null")
+    assert await client.get(key)
+    await client.delete(key)
+    assert not await client.get(key)
+
+
+@with_both_clients("exact")
+async def test_failed_condition_shows_the_decoded_value(client, raw, key):
+    await client.put(key, {"a": True})
+    with pytest.raises(ConditionFailedError, match=r"exists already: \{'a': True\}"):
+        await client.put(key, {}, if_absent=True)
+
+
+def test_dataclass_without_codec_is_told_its_own_type(blocking):
+    with pytest.raises(WrongTypeError, match="codec=Cart"):
+        blocking.with_options(codec=bytes).put("k", make_dataclass("Cart", [])())
+
+
+def test_union_of_lists_of_arrays_has_each_array_once():
+    lists = [numpy.zeros(2), numpy.ones(2)], [numpy.ones(2)]
+    union = dynamo_ray.union_of_sets([dynamo_ray.Sibling(one, 0) for one in lists])
+    assert [one.tolist() for one in union] == [[0, 0], [1, 1]]
