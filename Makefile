@@ -10,7 +10,7 @@ run := .venv/bin/python -m
 # Use at most four workers, because each spends several seconds on imports. With `worksteal`, the
 # tests of a file mostly run in the same worker and share their fixtures.
 spread := -n auto --maxprocesses 4 --dist worksteal
-simulations := tests/sim tests/exact
+simulations := tests/sim tests/core/exact
 seeds ?= 20000
 cut ?= 12
 ray ?= 2.49.0
@@ -69,10 +69,10 @@ bench: setup
 	@$(run) benchmarks.exact
 
 chaos: setup
-	@$(run) pytest tests/chaos --chaos-json build/chaos.json
+	@$(run) pytest tests/system/chaos --chaos-json build/chaos.json
 
 cluster-test: setup
-	@DYNAMO_RAY_CUT_S=$(cut) $(run) pytest tests/cluster
+	@DYNAMO_RAY_CUT_S=$(cut) $(run) pytest tests/system/machines
 
 redis-test: setup
 	@$(run) tests.redis_clients

@@ -22,13 +22,13 @@ import msgpack
 from benchmarks import workloads
 from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import Charter, charter_from
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import Charter, charter_from
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.embedded import embedded_channel
-from dynamo_ray.server.node import NodeServer, open_node
+from dynamo_ray.server.coordinator.embedded import embedded_channel
+from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")

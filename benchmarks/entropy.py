@@ -23,7 +23,7 @@ from typing import Any
 from unittest import mock
 
 from benchmarks.alone import run_members
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partitions_of
 from dynamo_ray.core.membership.slots import placed
@@ -33,7 +33,7 @@ from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.native import new_map
-from dynamo_ray.server.node import NodeServer, open_node
+from dynamo_ray.server.node.server import NodeServer, open_node
 
 VALUE = 100
 Q = 256

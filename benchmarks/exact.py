@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks import floor, peers, report, workloads
 from benchmarks.store import Store
 from benchmarks.workloads import Workload
-from dynamo_ray.client.exact import AsyncExactKeys
+from dynamo_ray.client.exact.api import AsyncExactKeys
 
 CLIENTS = 64
 

@@ -22,7 +22,7 @@ import uvloop
 from benchmarks.alone import SERVE, Apart, resident_bytes, run_members, serve
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BatchError
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node.server import NodeServer
 
 IN_FLIGHT, BATCH_KEYS, SAMPLES = 4, 64, 12
 PAUSE_S = 0.5  # after a failed write

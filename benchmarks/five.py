@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import dynamo_ray
-from dynamo_ray.actors.local_ray import RAY_SETTINGS, start_here
+from dynamo_ray.actors.ray_cluster.local_ray import RAY_SETTINGS, start_here
 
 BATCH = 500
 
@@ -35,7 +35,7 @@ def own_ray() -> Iterator[Path]:
 
 def _offline() -> AbstractContextManager[None]:
     """Return this checkout's `offline()`. The dynamo_ray that is measured may not have one."""
-    path = Path(__file__).resolve().parents[1] / "dynamo_ray/actors/offline_ray.py"
+    path = Path(__file__).resolve().parents[1] / "dynamo_ray/actors/ray_cluster/offline_ray.py"
     spec = spec_from_file_location("offline_ray", path)
     assert spec is not None and spec.loader is not None
     spec.loader.exec_module(module := module_from_spec(spec))

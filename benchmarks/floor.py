@@ -29,7 +29,7 @@ import ray  # noqa: E402
 import uvloop  # noqa: E402
 
 from benchmarks import bare, peers, relay, report, workloads  # noqa: E402
-from dynamo_ray.actors.offline_ray import offline  # noqa: E402
+from dynamo_ray.actors.ray_cluster.offline_ray import offline  # noqa: E402
 
 BASELINE = bare.WireFloor().name
 

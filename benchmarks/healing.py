@@ -25,10 +25,10 @@ from benchmarks.report import spread
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.verify import VerifyResult, verify
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import credentials_of
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.upkeep import Enumerate, Enumerated
+from dynamo_ray.core.messages.repair import Enumerate, Enumerated
 from dynamo_ray.core.replica.merkle import bucket_of
 from dynamo_ray.wire.errors import WireError
 from dynamo_ray.wire.handshake_protocol import connect

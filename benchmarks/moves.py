@@ -29,14 +29,14 @@ from benchmarks.alone import run_members
 from benchmarks.five import is_quiet, load
 from benchmarks.report import percentile, spread
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
-from dynamo_ray.server.node import NodeServer, open_node
+from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
+from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 HOST, NODES, COORDINATORS = "127.0.0.1", 5, 2

@@ -29,7 +29,7 @@ from benchmarks.certificates import encryption
 from benchmarks.report import spread
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.native import ENVIRONMENT
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.wire.encryption import ENVIRONMENT as ENCRYPT
 
 ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement

@@ -35,12 +35,12 @@ from benchmarks.processor import CASES, ONCE_S, Case
 from benchmarks.report import spread
 from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import charter_from
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import charter_from
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.settings import Settings, Times
-from dynamo_ray.server.coordinator import open_coordinator
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.coordinator.server import open_coordinator
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 MODULE = "benchmarks.scaling"

@@ -21,7 +21,7 @@ from typing import Protocol, TypeVar
 from benchmarks import floor
 from benchmarks.store import Store
 from dynamo_ray import AsyncClient, last_write_wins
-from dynamo_ray.core.crdt.policy import FOLD_PERIOD
+from dynamo_ray.crdt.logic.policy import FOLD_PERIOD
 
 SIZES = (10, 1000, 10_000)
 VERBS = ("add", "remove", "read")

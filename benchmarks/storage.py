@@ -46,7 +46,7 @@ from dynamo_ray.core.replica.replica import Replica  # noqa: E402
 from dynamo_ray.core.settings import Settings  # noqa: E402
 from dynamo_ray.core.versions.version import LENGTH_AT, PAYLOAD_AT, PUT_ID_AT  # noqa: E402
 from dynamo_ray.native import ENVIRONMENT, keys_of, module, new_map  # noqa: E402
-from dynamo_ray.server.snapshots import SLICE_KEYS, copy_slice  # noqa: E402
+from dynamo_ray.server.node.snapshots import SLICE_KEYS, copy_slice  # noqa: E402
 from dynamo_ray.storage.codec import Columns  # noqa: E402
 from dynamo_ray.storage.disk import RealDisk  # noqa: E402
 from dynamo_ray.storage.ownership import OpenOptions  # noqa: E402

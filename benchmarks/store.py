@@ -23,7 +23,7 @@ from benchmarks import floor, workloads
 from benchmarks.certificates import encryption
 from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import parse_address
 from dynamo_ray.cluster.lifecycle import Cluster
 from dynamo_ray.wire.keys import client_credentials

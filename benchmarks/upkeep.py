@@ -32,7 +32,7 @@ from benchmarks.report import Round, figure_of, spread
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node.server import NodeServer
 
 ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 WARM_UP = 50

@@ -20,10 +20,10 @@ from time import perf_counter, process_time
 from typing import Any
 
 from benchmarks.alone import SERVE, Apart, resident_bytes, run_members, serve
-from dynamo_ray.client.exact import AsyncExactKeys
+from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node.server import NodeServer
 
 POLL_S = 1.0
 SETTLE_S = 3.0

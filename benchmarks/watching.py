@@ -23,10 +23,10 @@ from benchmarks.alone import load, resident_bytes
 from benchmarks.scaling import CALM, IDLE_S, Cluster, Taken, during
 from dynamo_ray.admin.status import status
 from dynamo_ray.core.metrics.families import FAMILIES, HISTOGRAM
-from dynamo_ray.watch.collecting import Collector
-from dynamo_ray.watch.exposition import render_metrics
-from dynamo_ray.watch.history import HOUR_S, History
-from dynamo_ray.watch.reading import Reading
+from dynamo_ray.monitor.collecting import Collector
+from dynamo_ray.monitor.exposition import render_metrics
+from dynamo_ray.monitor.history import HOUR_S, History
+from dynamo_ray.monitor.samples import Reading
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 LOOKS = 20

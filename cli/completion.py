@@ -28,9 +28,9 @@ def _members(ctx: typer.Context, nodes_only: bool = False) -> list[str]:
     from dynamo_ray.core.membership.pool import serving
     from dynamo_ray.errors import DynamoError
 
+    from .connect import connected
     from .exits import CommandError
     from .options import Target
-    from .reach import connected
 
     def typed(name: str) -> str | None:
         return ctx.params.get(name) or ctx.find_root().params.get(name)
@@ -54,7 +54,7 @@ def _durability_levels(ctx: typer.Context) -> Iterable[str]:
 
 
 def _input_formats(ctx: typer.Context) -> Iterable[str]:
-    from .inputs import FORMATS
+    from .bulk.inputs import FORMATS
 
     return FORMATS
 

@@ -16,35 +16,11 @@ with silent_interrupt():
 
     import typer
 
-    from . import (
-        backup,
-        bulk,
-        changes,
-        cluster,
-        clusters,
-        coordinators,
-        copies,
-        deleting,
-        demo,
-        directories,
-        exact,
-        keys,
-        locks,
-        logs,
-        metrics,
-        nodes,
-        prefixes,
-        redis_port,
-        render,
-        rings,
-        settings,
-        simulate,
-        staleness,
-        status,
-        top,
-        ui,
-        upgrade,
-    )
+    from . import render
+    from .bulk import commands
+    from .cluster import clusters, deleting, lifecycle, redis_port, settings, upgrade
+    from .demo import commands as demo
+    from .demo import simulate
     from .exits import Exit, ExitStatus, exit_status_of
     from .help import (
         BACKUPS,
@@ -57,8 +33,13 @@ with silent_interrupt():
         PARTITIONS,
         Group,
     )
+    from .keys import commands as keys
+    from .keys import exact, locks, prefixes
+    from .monitor import logs, metrics, staleness, status, top, ui
+    from .nodes import changes, coordinators, rings, snapshots
     from .options import command, group, remember_target
     from .render import log, show
+    from .repair import backup, directories, repair
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
 
@@ -90,7 +71,7 @@ def _add_commands(application: typer.Typer) -> None:
         for function in functions:
             command(application, rich_help_panel=panel)(function)
 
-    add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
+    add(CLUSTERS, lifecycle.start, lifecycle.stop, clusters.clusters, deleting.delete_cluster)
     add(CLUSTERS, settings.settings, settings.restart, upgrade.upgrade, redis_port.redis)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
     add_group(
@@ -101,8 +82,8 @@ def _add_commands(application: typer.Typer) -> None:
         drain=changes.drain,
         remove=changes.remove,
         replace=changes.replace,
-        kill=cluster.kill,
-        snapshot=nodes.snapshot,
+        kill=lifecycle.kill,
+        snapshot=snapshots.snapshot,
     )
     about = "Change the number of coordinators."
     add_group(MEMBERS, "coordinator", about, scale=coordinators.scale)
@@ -110,14 +91,14 @@ def _add_commands(application: typer.Typer) -> None:
         PARTITIONS, "ring", plan=rings.plan, commit=changes.commit, transfers=changes.transfers
     )
     group(ring, rings.ring)
-    add(PARTITIONS, status.where, copies.verify)
+    add(PARTITIONS, status.where, repair.verify)
     add_group(
         PARTITIONS,
         "repair",
         "Compare replicas and repair their differences.",
-        run=copies.repair_run,
-        status=copies.repair_status,
-        accept_loss=copies.accept_loss,
+        run=repair.repair_run,
+        status=repair.repair_status,
+        accept_loss=repair.accept_loss,
     )
     add_group(
         DIRECTORIES,
@@ -137,7 +118,7 @@ def _add_commands(application: typer.Typer) -> None:
         restore=backup.restore,
     )
     add(KEYS, keys.get, keys.put, keys.delete, prefixes.keys, exact.add)
-    add(KEYS, exact.renew, exact.wait, locks.lock, bulk.load, bulk.dump)
+    add(KEYS, exact.renew, exact.wait, locks.lock, commands.load, commands.dump)
     add(DEMO, demo.demo, status.version)
     about = "Test a simulated cluster under injected faults."
     add_group(DEMO, "sim", about, run=simulate.run, soak=simulate.soak)
@@ -156,7 +137,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         _prepare_streams()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-        from dynamo_ray.ray_options import keep_quiet
+        from dynamo_ray.ray_compat.ray_options import keep_quiet
 
         keep_quiet()
         _application()(args, prog_name="dynamo-ray")

@@ -48,13 +48,13 @@ def argument(help: str, default: Any = None, empty: bool = False, **settings: An
 
 
 def running_clusters(incomplete: str) -> list[str]:
-    from dynamo_ray.profiles import list_profiles
+    from dynamo_ray.profiles.files import list_profiles
 
     return [name for name in list_profiles() if name.startswith(incomplete)]
 
 
 def known_clusters(incomplete: str) -> list[str]:
-    from dynamo_ray.profiles import known_clusters as known
+    from dynamo_ray.profiles.files import known_clusters as known
 
     return [name for name in known() if name.startswith(incomplete)]
 

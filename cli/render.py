@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Self, TextIO
 
 from .escaping import escaped, json_text
-from .object_text import object_text
+from .keys.object_text import object_text
 
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -153,13 +153,13 @@ def _aligned(
 
 
 def size(count: float) -> str:
-    from dynamo_ray.watch.formatting import size as formatted
+    from dynamo_ray.monitor.formatting import size as formatted
 
     return formatted(count)
 
 
 def duration(seconds: float) -> str:
-    from dynamo_ray.watch.formatting import duration as formatted
+    from dynamo_ray.monitor.formatting import duration as formatted
 
     return formatted(seconds)
 

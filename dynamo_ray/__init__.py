@@ -20,30 +20,27 @@ from typing import TYPE_CHECKING
 
 from dynamo_ray import moved
 from dynamo_ray.core import release
-from dynamo_ray.lazily import names_from
+from dynamo_ray.process.lazy_imports import names_from
 
 if TYPE_CHECKING:
-    from dynamo_ray.admin.redis_status import RedisStatus
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.client.blocking import Client
-    from dynamo_ray.client.blocking_exact import ExactKeys
-    from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-    from dynamo_ray.client.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
-    from dynamo_ray.client.crdt.contents import shared_contents
-    from dynamo_ray.client.exact import AsyncExactKeys
-    from dynamo_ray.client.locks import AsyncLock, Lock
+    from dynamo_ray.client.blocking.client import Client
+    from dynamo_ray.client.blocking.exact import ExactKeys
+    from dynamo_ray.client.exact.api import AsyncExactKeys
+    from dynamo_ray.client.exact.locks import AsyncLock, Lock
     from dynamo_ray.client.results import CONCURRENT, ExactFound, ExactWritten, Found, Written
-    from dynamo_ray.client.spans import as_spans
-    from dynamo_ray.client.traces import Trace
+    from dynamo_ray.client.tracing.spans import as_spans
+    from dynamo_ray.client.tracing.traces import Trace
     from dynamo_ray.cluster.connecting import connect, connect_async
     from dynamo_ray.cluster.datasets import read_dataset, write_dataset
-    from dynamo_ray.cluster.deduplicating import drop_seen
     from dynamo_ray.cluster.deleting import delete_cluster
     from dynamo_ray.cluster.lifecycle import Cluster, attach, start
-    from dynamo_ray.cluster.redis_urls import redis_url
     from dynamo_ray.codecs import Codec, CodecLike, codec
     from dynamo_ray.core.settings import SettingsError
+    from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+    from dynamo_ray.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
+    from dynamo_ray.crdt.contents import shared_contents
     from dynamo_ray.errors import (
         AuthenticationError,
         BackupError,
@@ -73,6 +70,9 @@ if TYPE_CHECKING:
         ValueTooLargeError,
         WrongTypeError,
     )
+    from dynamo_ray.first_seen.datasets import drop_seen
+    from dynamo_ray.redis.admin.status import RedisStatus
+    from dynamo_ray.redis.admin.urls import redis_url
     from dynamo_ray.resolvers import (
         Resolver,
         Sibling,
@@ -85,11 +85,11 @@ if TYPE_CHECKING:
 __version__ = release.VERSION
 
 _HOMES = {
-    "client.blocking": ("Client",),
+    "client.blocking.client": ("Client",),
     "client.async_client": ("AsyncClient",),
     "cluster.lifecycle": ("Cluster", "attach", "start"),
     "cluster.deleting": ("delete_cluster",),
-    "cluster.redis_urls": ("redis_url",),
+    "redis.admin.urls": ("redis_url",),
     "codecs": ("Codec", "CodecLike", "codec"),
     "cluster.connecting": ("connect", "connect_async"),
     "core.settings": ("SettingsError",),
@@ -123,18 +123,18 @@ _HOMES = {
         "WrongTypeError",
     ),
     "client.results": ("CONCURRENT", "ExactFound", "ExactWritten", "Found", "Written"),
-    "client.locks": ("AsyncLock", "Lock"),
-    "client.spans": ("as_spans",),
-    "client.traces": ("Trace",),
-    "client.exact": ("AsyncExactKeys",),
-    "client.blocking_exact": ("ExactKeys",),
-    "client.crdt.async_types": ("AsyncSharedDict", "AsyncSharedFlag", "AsyncSharedSet"),
-    "client.crdt.blocking_types": ("SharedDict", "SharedFlag", "SharedSet"),
-    "client.crdt.contents": ("shared_contents",),
+    "client.exact.locks": ("AsyncLock", "Lock"),
+    "client.tracing.spans": ("as_spans",),
+    "client.tracing.traces": ("Trace",),
+    "client.exact.api": ("AsyncExactKeys",),
+    "client.blocking.exact": ("ExactKeys",),
+    "crdt.async_types": ("AsyncSharedDict", "AsyncSharedFlag", "AsyncSharedSet"),
+    "crdt.blocking_types": ("SharedDict", "SharedFlag", "SharedSet"),
+    "crdt.contents": ("shared_contents",),
     "resolvers": ("Resolver", "Sibling", "keep_all", "last_write_wins", "union_of_sets"),
-    "admin.redis_status": ("RedisStatus",),
+    "redis.admin.status": ("RedisStatus",),
     "admin.status": ("NodeStatus", "Status"),
-    "cluster.deduplicating": ("drop_seen",),
+    "first_seen.datasets": ("drop_seen",),
     "cluster.datasets": ("read_dataset", "write_dataset"),
 }
 

@@ -1,117 +1,183 @@
-"""Aliases for renamed modules, so that programs and pickles can still import the old names."""
+"""Keeps the module paths of earlier releases importable, for programs and pickles."""
 
 from __future__ import annotations
 
-import importlib
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
+from typing import Any
+
+# (old package, new package): the modules or packages that moved, as "name" or "old:new".
+_MOVES = {
+    ("", ""): "watch:monitor",
+    ("", "admin"): "survey:status",
+    ("", "client"): "found:results",
+    ("", "client.blocking"): "blocking:client",
+    ("", "cluster"): "changing:node_changes connecting tables:datasets",
+    ("", "process"): "forks green lazily:lazy_imports machine:memory runtime subprocesses"
+    " worker_thread",
+    ("", "profiles"): "config:files restarts",
+    ("", "ray_compat"): "ray_internals ray_options",
+    ("", "sim"): "virtual",
+    ("actors", "actors"): "doors:ray_channels fitting:tls_preflight installed:release_check"
+    " lasting:actor_stub moving:relocation renewing:rolling_restart",
+    ("actors", "actors.ray_cluster"): "attaching choosing:ray_selection driver_notice"
+    " inquiry:address_lookup job_environment local_ray log_filter offline_ray presence"
+    " ray_selection uninterrupted:signal_shield unprinted:log_filter",
+    ("actors", "redis.admin"): "redis_setting:port_setting",
+    ("admin", "admin"): "losses:votes",
+    ("admin", "redis.admin"): "redis_status:status",
+    ("cli", "cli"): "reach:connect",
+    ("cli", "cli.bulk"): "compression csv_dump csv_rows distinct hive_partitions inputs items"
+    " json_rows parquet_int128 parquet_rows part_files text_files typed_json",
+    ("cli", "cli.cluster"): "clusters deleting redis_port setting_values settings"
+    " shape:start_options upgrade",
+    ("cli", "cli.demo"): "broadcast:demo_page simulate story:demo_steps",
+    ("cli", "cli.keys"): "contents exact locks object_text prefixes scans shared trace",
+    ("cli", "cli.monitor"): "fast_path_share logs metrics screen staleness status top ui",
+    ("cli", "cli.nodes"): "changes coordinators rings",
+    ("cli", "cli.repair"): "backup copies:repair directories",
+    ("cli", "rows"): "parquet_metadata parquet_times:times parquet_values:column_reader",
+    ("client", ""): "crdt",
+    ("client", "client"): "allowance:time_budget prefixes:ranges queueing:update_queue"
+    " rows:arguments",
+    ("client", "client.blocking"): "background blocking_exact:exact blocking_methods:methods"
+    " caller_thread direct",
+    ("client", "client.exact"): "exact_lanes:operations exact_operations:operations lock_driver"
+    " locks waits",
+    ("client", "client.tracing"): "spans staleness traces",
+    ("client", "client.transport"): "alone:single_requests batching channels expiry_timer"
+    " keyed_senders operations outcomes:reply_errors reply_errors requesting:failover seeds"
+    " sending:operations session shared_sessions sharing:shared_sessions single_requests"
+    " traffic:flow_control",
+    ("client", "first_seen"): "first_seen:client first_seen_storage:stored_sets ray_task",
+    ("cluster", "cluster"): "launching:running",
+    ("cluster", "first_seen"): "deduplicating:datasets",
+    ("cluster", "redis.admin"): "redis_port:port_changes redis_urls:urls",
+    ("cluster", "server.coordinator"): "embedding:embedded_restarts",
+    ("core", "core"): "reading:scan",
+    ("core", "core.membership"): "charter:cluster_config ring",
+    ("core", "crdt"): "crdt:logic",
+    ("core", "first_seen"): "first_seen:logic",
+    ("core", "redis"): "redis:logic",
+    ("core.coordination", "core.coordination"): "begun:fallback_to_python depth:concurrency_limit"
+    " exact:exact_requests in_flight:owner_calls joint:combined_reply made:minted_keys"
+    " takeover:fallback_to_python",
+    ("core.exact", "core.exact"): "gift:vote_transfer heirs:acceptor_recovery memory:metadata"
+    " sweep:gc",
+    ("core.first_seen", "first_seen.logic"): "claimants:callers sealed_log:checksummed_log"
+    " seals:checksums",
+    ("core.membership", "core.membership"): "charter:cluster_config settle:rebalance",
+    ("core.messages", "core.messages"): "agreeing:epochs marks:summaries readings:read_replies"
+    " upkeep:repair",
+    ("core.messages", "first_seen.logic"): "claims:messages",
+    ("core.node", "core.node"): "lateness:node room:write_admission serving:node",
+    ("core.reading", "core.scan"): "following:retries sweep:partition_scan",
+    ("core.redis", "redis.logic"): "lanes:batch_queues",
+    ("core.repair", "core.repair"): "inheriting:replacement takeover:replacement",
+    ("core.replica", "core.replica"): "lives:dot_allocator orders:key_index plain:fast_path"
+    " remembered:recent_put_ids",
+    ("core.versions", "core.versions"): "pieces:state_editing remains:garbage"
+    " repeats:duplicate_puts",
+    ("langgraph", "langgraph.threads"): "garbage history ordering page_listing paging records"
+    " rewriting serializing snapshot thread transcripts",
+    ("redis", "redis.commands"): "arguments bits clients cursors expiry introspection key_count"
+    " keyspace lcs numbers patterns plans refusals scripts strings transactions",
+    ("redis", "redis.lua"): "lua_interpreter:interpreter lua_messages:messages"
+    " lua_process:fork_server lua_values:values lua_workers:workers script_commands",
+    ("server", "first_seen"): "first_seen:server",
+    ("server", "redis"): "redis_port:port",
+    ("server", "server"): "asking:member_requests gossiping:gossip_driver"
+    " levelling:feature_levels surroundings:ray_worker vitals:process_metrics",
+    ("server", "server.coordinator"): "answers:client_metrics client_metrics"
+    " coordinator_fast_path:fast_path effects embedded embedded_restarts exact_line:effects"
+    " exact_requests:effects front:fast_path line:effects range_requests ranging:range_requests"
+    " tracing watches",
+    ("server", "server.node"): "closer:log_sync_watchdog exact_keys housekeeping"
+    " incoming_connections lane:fast_path ledger:register_store log_sync_watchdog"
+    " node_fast_path:fast_path node_metrics:metrics node_storage:storage rebuild_driver"
+    " rebuilding:rebuild_driver recovering:recovery_progress recovery_progress register_store"
+    " served:metrics snapshots vault:storage visitors:incoming_connections voting:exact_keys"
+    " writer",
+    ("sim", "crdt.sim"): "shared:clients shared_checks:checks shared_history:history",
+    ("sim", "first_seen.sim"): "first_seen:clients first_seen_checks:checks",
+    ("sim", "redis.sim"): "redis_clients:clients redis_commands:commands",
+    ("sim", "sim.checkers"): "found:prefix_checks history instruments linearizable prefix_checks"
+    " witness",
+    ("sim", "sim.faults"): "nemesis operator releases storm:nemesis upgrading",
+    ("sim", "sim.virtual"): "disk world",
+    ("sim", "sim.workloads"): "clients exact following prefixes waits",
+    ("storage", "storage"): "filling:loader mend:repair places:locations rehearsal:dry_run"
+    " sealed:checksummed singles:recovery",
+    ("virtual", "sim"): "cluster run",
+    ("virtual", "sim.virtual"): "disks:computers surroundings:patching",
+    ("watch", "monitor"): "odd:summary outliers:summary reading:samples service:site"
+    " serving:http_server story:summary verdict:health watching:polling words:formatting",
+    ("wire", "wire"): "arrivals:socket_acceptor beats:tick_alignment greeting:handshake_protocol"
+    " pacing:handshake_queue turns:flush_scheduler",
+}
+# Renamed classes and functions, which a module also has under their old names once it has been
+# imported by an old path.
+_RENAMED = {"Charter": "ClusterConfig"}
+
+
+def _path(package: str, name: str) -> str:
+    separator = "_" if package.split(".")[0] == "cli" else "."
+    return f"dynamo_ray{separator}{package}".rstrip(".") + f".{name}"
+
 
 MOVED = {
-    "dynamo_ray.actors.choosing": "dynamo_ray.actors.ray_selection",
-    "dynamo_ray.actors.doors": "dynamo_ray.actors.ray_channels",
-    "dynamo_ray.actors.fitting": "dynamo_ray.actors.tls_preflight",
-    "dynamo_ray.actors.moving": "dynamo_ray.actors.relocation",
-    "dynamo_ray.actors.renewing": "dynamo_ray.actors.rolling_restart",
-    "dynamo_ray.actors.unprinted": "dynamo_ray.actors.log_filter",
-    "dynamo_ray.admin.losses": "dynamo_ray.admin.votes",
-    "dynamo_ray.blocking": "dynamo_ray.client.blocking",
-    "dynamo_ray.changing": "dynamo_ray.cluster.node_changes",
-    "dynamo_ray.client.allowance": "dynamo_ray.client.time_budget",
-    "dynamo_ray.client.alone": "dynamo_ray.client.single_requests",
-    "dynamo_ray.client.exact_lanes": "dynamo_ray.client.exact_operations",
-    "dynamo_ray.client.outcomes": "dynamo_ray.client.reply_errors",
-    "dynamo_ray.client.prefixes": "dynamo_ray.client.ranges",
-    "dynamo_ray.client.queueing": "dynamo_ray.client.update_queue",
-    "dynamo_ray.client.sending": "dynamo_ray.client.operations",
-    "dynamo_ray.client.sharing": "dynamo_ray.client.shared_sessions",
-    "dynamo_ray.cluster.embedding": "dynamo_ray.server.embedded_restarts",
-    "dynamo_ray.cluster.launching": "dynamo_ray.cluster.running",
-    "dynamo_ray.config": "dynamo_ray.profiles",
-    "dynamo_ray.connecting": "dynamo_ray.cluster.connecting",
-    "dynamo_ray.core.charter": "dynamo_ray.core.membership.charter",
-    "dynamo_ray.core.coordination.begun": "dynamo_ray.core.coordination.takeover",
-    "dynamo_ray.core.coordination.depth": "dynamo_ray.core.coordination.concurrency_limit",
-    "dynamo_ray.core.coordination.exact": "dynamo_ray.core.coordination.exact_requests",
-    "dynamo_ray.core.coordination.in_flight": "dynamo_ray.core.coordination.owner_calls",
-    "dynamo_ray.core.coordination.joint": "dynamo_ray.core.coordination.combined_reply",
-    "dynamo_ray.core.coordination.made": "dynamo_ray.core.coordination.minted_keys",
-    "dynamo_ray.core.exact.gift": "dynamo_ray.core.exact.vote_transfer",
-    "dynamo_ray.core.exact.memory": "dynamo_ray.core.exact.metadata",
-    "dynamo_ray.core.membership.settle": "dynamo_ray.core.membership.rebalance",
-    "dynamo_ray.core.messages.agreeing": "dynamo_ray.core.messages.epochs",
-    "dynamo_ray.core.messages.marks": "dynamo_ray.core.messages.summaries",
-    "dynamo_ray.core.node.lateness": "dynamo_ray.core.node.node",
-    "dynamo_ray.core.node.room": "dynamo_ray.core.node.write_admission",
-    "dynamo_ray.core.node.serving": "dynamo_ray.core.node.node",
-    "dynamo_ray.core.reading.following": "dynamo_ray.core.reading.retries",
-    "dynamo_ray.core.repair.inheriting": "dynamo_ray.core.repair.takeover",
-    "dynamo_ray.core.replica.orders": "dynamo_ray.core.replica.key_index",
-    "dynamo_ray.core.replica.plain": "dynamo_ray.core.replica.fast_path",
-    "dynamo_ray.core.ring": "dynamo_ray.core.membership.ring",
-    "dynamo_ray.core.versions.remains": "dynamo_ray.core.versions.garbage",
-    "dynamo_ray.found": "dynamo_ray.client.results",
-    "dynamo_ray.server.answers": "dynamo_ray.server.client_metrics",
-    "dynamo_ray.server.asking": "dynamo_ray.server.member_requests",
-    "dynamo_ray.server.closer": "dynamo_ray.server.log_sync_watchdog",
-    "dynamo_ray.server.exact_line": "dynamo_ray.server.effects",
-    "dynamo_ray.server.exact_requests": "dynamo_ray.server.effects",
-    "dynamo_ray.server.front": "dynamo_ray.server.coordinator_fast_path",
-    "dynamo_ray.server.gossiping": "dynamo_ray.server.gossip_driver",
-    "dynamo_ray.server.lane": "dynamo_ray.server.node_fast_path",
-    "dynamo_ray.server.ledger": "dynamo_ray.server.register_store",
-    "dynamo_ray.server.levelling": "dynamo_ray.server.feature_levels",
-    "dynamo_ray.server.line": "dynamo_ray.server.effects",
-    "dynamo_ray.server.ranging": "dynamo_ray.server.range_requests",
-    "dynamo_ray.server.rebuilding": "dynamo_ray.server.rebuild_driver",
-    "dynamo_ray.server.recovering": "dynamo_ray.server.recovery_progress",
-    "dynamo_ray.server.served": "dynamo_ray.server.node_metrics",
-    "dynamo_ray.server.surroundings": "dynamo_ray.server.ray_worker",
-    "dynamo_ray.server.vault": "dynamo_ray.server.node_storage",
-    "dynamo_ray.server.visitors": "dynamo_ray.server.incoming_connections",
-    "dynamo_ray.server.vitals": "dynamo_ray.server.process_metrics",
-    "dynamo_ray.server.voting": "dynamo_ray.server.exact_keys",
-    "dynamo_ray.sim.disk": "dynamo_ray.virtual.disk",
-    "dynamo_ray.sim.found": "dynamo_ray.sim.prefix_checks",
-    "dynamo_ray.sim.storm": "dynamo_ray.sim.nemesis",
-    "dynamo_ray.sim.world": "dynamo_ray.virtual.world",
-    "dynamo_ray.storage.filling": "dynamo_ray.storage.loader",
-    "dynamo_ray.storage.mend": "dynamo_ray.storage.repair",
-    "dynamo_ray.storage.places": "dynamo_ray.storage.locations",
-    "dynamo_ray.storage.rehearsal": "dynamo_ray.storage.dry_run",
-    "dynamo_ray.storage.singles": "dynamo_ray.storage.recovery",
-    "dynamo_ray.survey": "dynamo_ray.admin.status",
-    "dynamo_ray.tables": "dynamo_ray.cluster.datasets",
-    "dynamo_ray.virtual.cluster": "dynamo_ray.sim.cluster",
-    "dynamo_ray.virtual.disks": "dynamo_ray.virtual.computers",
-    "dynamo_ray.virtual.run": "dynamo_ray.sim.run",
-    "dynamo_ray.virtual.surroundings": "dynamo_ray.virtual.patching",
-    "dynamo_ray.watch.odd": "dynamo_ray.watch.story",
-    "dynamo_ray.watch.outliers": "dynamo_ray.watch.story",
-    "dynamo_ray.watch.service": "dynamo_ray.watch.site",
-    "dynamo_ray.watch.serving": "dynamo_ray.watch.http_server",
-    "dynamo_ray.watch.watching": "dynamo_ray.watch.polling",
-    "dynamo_ray.watch.words": "dynamo_ray.watch.formatting",
-    "dynamo_ray.wire.arrivals": "dynamo_ray.wire.socket_acceptor",
-    "dynamo_ray.wire.beats": "dynamo_ray.wire.tick_alignment",
-    "dynamo_ray.wire.greeting": "dynamo_ray.wire.handshake_protocol",
-    "dynamo_ray.wire.pacing": "dynamo_ray.wire.handshake_queue",
-    "dynamo_ray.wire.turns": "dynamo_ray.wire.flush_scheduler",
+    _path(old, name.split(":")[0]): _path(new, name.split(":")[-1])
+    for (old, new), names in _MOVES.items()
+    for name in names.split()
 }
 
 
+def _new_path(path: str) -> str | None:
+    package, _, name = path.rpartition(".")
+    if package == "cli" and "cli.interrupts" in sys.modules:  # ours, in a checkout
+        return MOVED.get(f"dynamo_ray_{path}", "").removeprefix("dynamo_ray_")
+    return MOVED.get(path) or (f"{MOVED[package]}.{name}" if package in MOVED else None)
+
+
 class Moved(MetaPathFinder, Loader):
+    """An import hook that answers an old path with the module at the new one."""
+
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED else None
+        new = _new_path(name)
+        return ModuleSpec(name, self, loader_state=new) if new and find_spec(new) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = moved = import_module(module.__spec__.loader_state)
+        for old, new in _RENAMED.items():
+            if new in vars(moved):
+                vars(moved).setdefault(old, vars(moved)[new])
+
+
+def keep_names(package: str, *modules: str) -> None:
+    """Let a package that was once a module provide the names that are now in `modules`."""
+
+    def get(name: str) -> Any:
+        # `from package import submodule` asks here first, and must not load the other modules.
+        if not name.startswith("__") and find_spec(f"{package}.{name}") is None:
+            for module in modules:
+                names = vars(import_module(f"{package}.{module}"))
+                for one in (name, _RENAMED.get(name, name)):
+                    if one in names:
+                        return names[one]
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    vars(sys.modules[package])["__getattr__"] = get
 
 
 def remember() -> None:
+    """Install the hook. It comes first, or a moved package's files would be loaded twice."""
     if not any(isinstance(one, Moved) for one in sys.meta_path):
-        sys.meta_path.append(Moved())
+        sys.meta_path.insert(0, Moved())

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 import hypothesis
 import pytest
 
+from tests.support.seeds import first_seed  # noqa: F401 (a fixture)
+
 if TYPE_CHECKING:
     from dynamo_ray import Cluster
 
@@ -53,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--chaos-json",
         metavar="FILE",
-        help="write what came out of the drills (tests/chaos) to this file, as JSON",
+        help="write what came out of the drills (tests/system/chaos) to this file, as JSON",
     )
 
 
@@ -95,7 +97,7 @@ def ray_here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     The session shares it, because startup takes seconds. Teardown always kills its processes by
     pid.
     """
-    from dynamo_ray.actors import local_ray
+    from dynamo_ray.actors.ray_cluster import local_ray
 
     before = dict(os.environ)
     os.environ.pop("RAY_ADDRESS", None)
@@ -176,7 +178,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Kill processes that the tests left running, and fail the run if there are any. Linux only."""
-    if lua := sys.modules.get("dynamo_ray.redis.lua_workers"):
+    if lua := sys.modules.get("dynamo_ray.redis.lua.workers"):
         lua.close_processes()  # they would last as long as this process
     left = _wait_for_leaked_processes(os.environ.pop(MARK), GRACE_S) if MARK in os.environ else {}
     for pid in left:

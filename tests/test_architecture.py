@@ -119,8 +119,8 @@ BANNED_IMPORTS: dict[str, set[str]] = {
 IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
 SIMULATED = {"server", "wire", "redis"}
 NOT_SIMULATED = {
-    "dynamo_ray/server/log_sync_watchdog.py",  # runs as a separate process
-    "dynamo_ray/redis/lua_process.py",  # runs as a separate process
+    "dynamo_ray/server/node/log_sync_watchdog.py",  # runs as a separate process
+    "dynamo_ray/redis/lua/fork_server.py",  # runs as a separate process
     "dynamo_ray/server/process_metrics.py",  # measures the real process
     "dynamo_ray/server/gossip_driver.py",  # imports Random only as a type
     "dynamo_ray/wire/peers.py",  # imports Random only as a type
@@ -453,7 +453,7 @@ BREAKS = [
     (layers, CORE, "from ...wire.frames import pack"),
     (layers, SIM, "def f():\n    from dynamo_ray.cluster import running"),
     (layers, SIM, "import dynamo_ray.actors"),
-    (layers, SIM, "importlib.import_module('dynamo_ray.watch')"),
+    (layers, SIM, "importlib.import_module('dynamo_ray.monitor')"),
     (
         layers,
         "dynamo_ray/client/async_client.py",
@@ -480,9 +480,9 @@ BREAKS = [
     (core_is_pure, CORE, "class Ring:\n    nodes: list[int] = []"),
     (repeatable, SIM, "from time import monotonic"),
     (repeatable, "dynamo_ray/storage/log.py", "import random"),
-    (repeatable, "dynamo_ray/server/node.py", "import time"),
+    (repeatable, "dynamo_ray/server/node/server.py", "import time"),
     (nothing_is_unpickled, "dynamo_ray/wire/frames.py", "import pickle"),
-    (nothing_is_unpickled, "dynamo_ray/profiles.py", "import yaml\nyaml.load('1')"),
+    (nothing_is_unpickled, "dynamo_ray/profiles/files.py", "import yaml\nyaml.load('1')"),
     (nothing_is_unpickled, CLI, "eval('1')"),
     (errors_are_not_swallowed, "tests/test_x.py", "try:\n    f()\nexcept:\n    raise"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept (Exception, OSError):\n    pass"),
@@ -501,9 +501,9 @@ KEEPS = [
     (layers, "tests/test_x.py", "from dynamo_ray.core import ring\nfrom cli import main"),
     (third_parties, "dynamo_ray/actors/node.py", "import ray\nimport asyncio"),
     (core_is_pure, CORE, "from collections.abc import Sequence\nx.open(1)"),
-    (repeatable, "dynamo_ray/client/blocking.py", "import time"),
+    (repeatable, "dynamo_ray/client/blocking/client.py", "import time"),
     (nothing_is_unpickled, "dynamo_ray/codecs/__init__.py", "import cloudpickle"),
-    (nothing_is_unpickled, "dynamo_ray/profiles.py", "import yaml\nyaml.safe_load('1')"),
+    (nothing_is_unpickled, "dynamo_ray/profiles/files.py", "import yaml\nyaml.safe_load('1')"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept OSError:\n    pass"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept Exception as e:\n    report(e)"),
     (names_are_specific, CORE, "class Database: ..."),

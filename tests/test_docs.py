@@ -25,13 +25,13 @@ from cli.main import _application
 from dynamo_ray.core.membership.machines import MACHINE, ZONE
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.sim.checkers import CHECKERS
-from dynamo_ray.sim.exact import ExactHistory
-from dynamo_ray.sim.first_seen_checks import check_first_seen
-from dynamo_ray.sim.history import History
-from dynamo_ray.sim.prefix_checks import check_prefixes
-from dynamo_ray.sim.redis_clients import check_redis
-from dynamo_ray.sim.shared_checks import check_shared
+from dynamo_ray.crdt.sim.checks import check_shared
+from dynamo_ray.first_seen.sim.checks import check_first_seen
+from dynamo_ray.redis.sim.clients import check_redis
+from dynamo_ray.sim.checkers.history import History
+from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
+from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
+from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.test_guards import GUARDS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -123,7 +123,7 @@ def test_guards_table_matches_tests(rewrite: bool) -> None:
 
 def test_drills_table_matches_existing_drills() -> None:
     """docs/faults.md has one row for each chaos drill, and no row reports a lost write."""
-    chaos = ROOT / "tests/chaos"
+    chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
     table = list(rows(between(PAGES["docs/faults.md"], "chaos")))
     assert len(table) == len(re.findall(r"\bkeep\(", drills))

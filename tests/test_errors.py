@@ -8,7 +8,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import errors
-from dynamo_ray.client.reply_errors import error_of_key, error_of_request
+from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.errors import DynamoError

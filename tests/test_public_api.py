@@ -13,9 +13,10 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.settings import Settings
-from tests.server.loopback import Loopback, run
+from tests.support.loopback import Loopback, run
 
 
 def test_public_names_are_unique_and_exist() -> None:
@@ -113,8 +114,21 @@ def test_moved_modules_are_importable_by_old_names() -> None:
     assert (Cluster, attach, start) == (dynamo_ray.Cluster, dynamo_ray.attach, dynamo_ray.start)
     for before, now in MOVED.items():
         assert importlib.import_module(before) is importlib.import_module(now)
-    for name in (b"found\nFound", b"core.charter\nCharter", b"core.ring\nMember"):
-        assert pickle.loads(b"cdynamo_ray.%s\n." % name).__name__ == name.split(b"\n")[1].decode()
+    assert pickle.loads(b"cdynamo_ray.found\nFound\n.") is dynamo_ray.Found
+    assert pickle.loads(b"cdynamo_ray.client.blocking\nClient\n.") is Client
+    assert pickle.loads(b"cdynamo_ray.core.charter\nCharter\n.") is Charter
+
+
+def test_every_released_module_path_imports_and_no_file_is_loaded_twice() -> None:
+    paths = (Path(__file__).parent / "stored/released_modules.txt").read_text().split()
+    modules = {importlib.import_module(path) for path in paths}
+    for module in modules:
+        file = module.__file__.removesuffix(".py").removesuffix("/__init__")
+        assert file.endswith(module.__name__.replace(".", "/"))
+
+
+def test_old_path_of_a_command_module_can_be_the_first_import() -> None:
+    subprocess.run([sys.executable, "-c", "import dynamo_ray_cli.reach"], timeout=30, check=True)
 
 
 def test_names_of_the_row_encoding_are_importable_from_their_old_module() -> None:

@@ -8,3 +8,8 @@ link in this place would make the source archive leave `cli` out (it visits no f
 from os.path import abspath, dirname
 
 __path__ = [dirname(dirname(dirname(abspath(__file__)))) + "/cli"]
+
+from .interrupts import silent_interrupt
+
+with silent_interrupt():
+    import dynamo_ray  # noqa: F401 (keeps the old paths of modules importable)

@@ -14,7 +14,8 @@ import ray
 
 import dynamo_ray
 from benchmarks.five import five_nodes
-from dynamo_ray.actors import fleet, log_filter
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import log_filter
 
 
 class Dynamo:

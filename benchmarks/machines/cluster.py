@@ -21,8 +21,8 @@ from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.pool import default_pool
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
-from dynamo_ray.server.node import NodeServer, open_node
+from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
+from dynamo_ray.server.node.server import NodeServer, open_node
 
 KEYS_PER_MACHINE, VALUE_BYTES = 1000, 100
 

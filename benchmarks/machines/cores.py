@@ -19,10 +19,10 @@ from typing import Any, TypeVar
 
 from benchmarks.machines.meters import CLIENT, COORDINATOR, NODE, ROLES, Meter
 from benchmarks.machines.network import SAME_ZONE_S, Chunk, CoreStream, ZonedNetwork
+from dynamo_ray.sim.virtual.computers import Computer
+from dynamo_ray.sim.virtual.patching import simulated
+from dynamo_ray.sim.virtual.world import BOOTED_S, Process, ScheduledCall, World
 from dynamo_ray.storage.codec import warm_up
-from dynamo_ray.virtual.computers import Computer
-from dynamo_ray.virtual.patching import simulated
-from dynamo_ray.virtual.world import BOOTED_S, Process, ScheduledCall, World
 
 T = TypeVar("T")
 CHECK_S = 0.0005  # how often `wait_until` checks its condition

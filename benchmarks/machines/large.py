@@ -13,14 +13,14 @@ from benchmarks.machines.meters import COORDINATOR, NODE, Measured
 from benchmarks.machines.shape import SECRET, charter_of, member_of, record_of
 from benchmarks.machines.stubs import SharedView, Stub
 from benchmarks.machines.trial import Trial, print_head, print_row
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import Plan, plan
 from dynamo_ray.core.membership.pool import coordinator_of
 from dynamo_ray.core.membership.ring import _first_ring
-from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
+from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.member import Member
-from dynamo_ray.server.node import open_node
+from dynamo_ray.server.node.server import open_node
 
 T = TypeVar("T")
 SETTLE_S = 1.5

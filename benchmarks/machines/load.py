@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 from benchmarks.machines.cluster import Cluster
 from benchmarks.machines.cores import Core
-from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.process import runtime
 
 BURST_PER_COORDINATOR = BUSY_RATE * 3 // 2  # of those in the client's zone
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.virtual.network import BYTES_PER_S, Address, Network, Stream
-from dynamo_ray.virtual.world import Process, World
+from dynamo_ray.sim.virtual.network import BYTES_PER_S, Address, Network, Stream
+from dynamo_ray.sim.virtual.world import Process, World
 
 if TYPE_CHECKING:
     from benchmarks.machines.cores import Core

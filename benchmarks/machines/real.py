@@ -30,12 +30,12 @@ from benchmarks.machines.meters import COORDINATOR, NODE
 from benchmarks.machines.shape import ZONES, charter_of, open_client, seeds_of
 from benchmarks.machines.throughput import of_new_cluster
 from benchmarks.machines.trial import Trial, print_head, print_row, shown
-from dynamo_ray import runtime
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import coordinator_of
-from dynamo_ray.server.coordinator import open_coordinator
-from dynamo_ray.server.node import open_node
+from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.server import open_coordinator
+from dynamo_ray.server.node.server import open_node
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.wire.event_loop import new_event_loop
 

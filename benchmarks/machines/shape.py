@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from random import Random
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import partitions_for
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View

@@ -11,14 +11,14 @@ from random import Random
 from typing import Any
 
 from benchmarks.machines.shape import SECRET
-from dynamo_ray import runtime
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.detector import beat_s
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views
 from dynamo_ray.core.messages.kinds import DIGESTS, NEWS, STATUS, STATUSED
+from dynamo_ray.process import runtime
 from dynamo_ray.server.gossip_driver import GossipDriver
-from dynamo_ray.server.incoming_connections import IncomingConnections
 from dynamo_ray.server.member import RETRY_S
+from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import peer_credentials

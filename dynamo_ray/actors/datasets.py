@@ -10,8 +10,8 @@ import pyarrow as pa
 import ray
 
 from dynamo_ray.actors.fleet import attach_ray
-from dynamo_ray.actors.ray_selection import attach_to_ray_of, ensure, wanted_address
-from dynamo_ray.profiles import LOCAL_ADDRESS
+from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure, wanted_address
+from dynamo_ray.profiles.files import LOCAL_ADDRESS
 
 try:
     import ray.data as ray_data

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dynamo_ray.core.membership.machines import Disk
 from dynamo_ray.errors import DataDirectoryError
-from dynamo_ray.profiles import write_private
+from dynamo_ray.profiles.files import write_private
 from dynamo_ray.server.host import cores
 from dynamo_ray.storage.identity import PATH as IDENTITY
 

@@ -20,17 +20,18 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import briefing, log_filter, placement, pool_setting
-from dynamo_ray.actors.attaching import attach_ray as attach_ray
-from dynamo_ray.actors.attaching import detach_ray as detach_ray
-from dynamo_ray.actors.attaching import is_attached as is_attached
-from dynamo_ray.actors.attaching import ray_address as ray_address
-from dynamo_ray.actors.installed import installed
-from dynamo_ray.actors.job_environment import create_actor
-from dynamo_ray.actors.lasting import restartable
+from dynamo_ray.actors import briefing, placement, pool_setting
+from dynamo_ray.actors.actor_stub import restartable
 from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
+from dynamo_ray.actors.ray_cluster import log_filter
+from dynamo_ray.actors.ray_cluster.attaching import attach_ray as attach_ray
+from dynamo_ray.actors.ray_cluster.attaching import detach_ray as detach_ray
+from dynamo_ray.actors.ray_cluster.attaching import is_attached as is_attached
+from dynamo_ray.actors.ray_cluster.attaching import ray_address as ray_address
+from dynamo_ray.actors.ray_cluster.job_environment import create_actor
+from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.charter import Charter, charter_from
+from dynamo_ray.core.membership.cluster_config import Charter, charter_from
 from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
@@ -43,8 +44,8 @@ from dynamo_ray.errors import (
     ClusterNotFoundError,
     UnavailableError,
 )
-from dynamo_ray.ray_internals import temp_dir as temp_dir
-from dynamo_ray.server.recovery_progress import describe_recovery
+from dynamo_ray.ray_compat.ray_internals import temp_dir as temp_dir
+from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
 NODE, COORDINATOR = "node", "coordinator"

@@ -14,7 +14,7 @@ from typing import Any
 from dynamo_ray.actors import fleet, following_store
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.placement import short_waits
-from dynamo_ray.actors.presence import Presence
+from dynamo_ray.actors.ray_cluster.presence import Presence
 from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.membership.following import (
     Effect,
@@ -29,7 +29,7 @@ from dynamo_ray.core.membership.following_checks import Observation
 from dynamo_ray.core.membership.following_journal import Journal
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.server.coordinator import CoordinatorServer
+from dynamo_ray.server.coordinator.server import CoordinatorServer
 
 POLL_S, BUSY_POLL_S, MAX_POLL_S = 5.0, 1.0, 30.0
 PUBLISH_S = 20.0  # a leader that was paused for longer may act on facts that no longer hold

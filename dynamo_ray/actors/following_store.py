@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgpack
 
-from dynamo_ray import ray_internals
 from dynamo_ray.core.membership.following_journal import Journal, journal_from
+from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/following"
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.ray_internals import keep_output_from_drivers
+from dynamo_ray.ray_compat.ray_internals import keep_output_from_drivers
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")

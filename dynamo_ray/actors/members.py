@@ -23,25 +23,26 @@ from typing import Any
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import disk_names, member_logs, redis_setting
+from dynamo_ray.actors import disk_names, member_logs
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.charter import charter_from
+from dynamo_ray.core.membership.cluster_config import charter_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
-from dynamo_ray.restarts import SETTLED_S, CrashHistory
+from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
+from dynamo_ray.redis.admin import port_setting
 from dynamo_ray.server.allocator import keep_large_buffers
-from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
+from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
-from dynamo_ray.server.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.member import Member, monotonic_ms
+from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
+from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.ray_worker import lower_oom_score
-from dynamo_ray.server.recovery_progress import RecoveryProgress
 from dynamo_ray.wire import encryption
 from dynamo_ray.wire.keys import CLIENT, PEER
 
@@ -152,7 +153,7 @@ class MemberActor:
     """The base class of the node and coordinator actors, each of which hosts one server."""
 
     # Do not rename or remove methods. In a cluster started by release 0.1, Ray holds pickled
-    # references to them, so an upgrade would fail (tests/actors/test_lasting.py).
+    # references to them, so an upgrade would fail (tests/actors/test_actor_stub.py).
 
     _role = CLIENT
 
@@ -238,7 +239,7 @@ class NodeActor(MemberActor):
     def __init__(self, founding: Founding, member: list[Any], data_dir: str, host: str) -> None:
         # Not imported at the top, because coordinators do not need Arrow. Not imported later,
         # because the package could have been upgraded by then.
-        from dynamo_ray.server.node import open_node
+        from dynamo_ray.server.node.server import open_node
 
         if _actor_id():  # hide pandas only in a dedicated actor process
             _warm_up_without_pandas()
@@ -352,7 +353,7 @@ class CoordinatorActor(MemberActor):
                 threading.Thread(target=follow, daemon=True).start()
         if _actor_id():
             arguments = self.charter.cluster_id, partial(self._serve_redis, server)
-            threading.Thread(target=redis_setting.follow, args=arguments, daemon=True).start()
+            threading.Thread(target=port_setting.follow, args=arguments, daemon=True).start()
         return server
 
     def _serve_redis(self, server: CoordinatorServer, port: int | None) -> None:

@@ -6,7 +6,7 @@ may have chosen its size.
 
 from __future__ import annotations
 
-from dynamo_ray import ray_internals
+from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/pool"
 

@@ -16,9 +16,9 @@ from dynamo_ray.actors.fleet import COORDINATOR, find, member_names
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.process.worker_thread import in_daemon_thread
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
-from dynamo_ray.worker_thread import in_daemon_thread
 
 CALL_S = 10.0
 READ_S = 2.0

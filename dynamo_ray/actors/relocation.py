@@ -16,7 +16,7 @@ from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
-from dynamo_ray.ray_internals import actors_on
+from dynamo_ray.ray_compat.ray_internals import actors_on
 
 POLL_S = 15.0
 WATCHERS = 8

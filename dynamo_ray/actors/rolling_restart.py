@@ -18,11 +18,11 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import fleet, installed, pool
+from dynamo_ray.actors import fleet, pool, release_check
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
 from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
@@ -68,7 +68,9 @@ def observe(cluster: str) -> ObservedCluster:
     place = fleet.locate(cluster)
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators
-    calls = {name: _run_at(handle, installed.running, MACHINE) for name, handle in handles.items()}
+    calls = {
+        name: _run_at(handle, release_check.running, MACHINE) for name, handle in handles.items()
+    }
     described = fleet.describe(handles, ANSWER_S)
     answering = [name for name, one in described.items() if one["state"] != "down"]
     running = replies(calls, 0)
@@ -102,7 +104,7 @@ def observe(cluster: str) -> ObservedCluster:
 def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
     """Return the members, each annotated with the release that is installed on its machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
-    results = _run_at_each(observed, places, lambda _: (installed.installed,))
+    results = _run_at_each(observed, places, lambda _: (release_check.installed,))
     silent: dict[str, Any] = {"installed": "", "problem": SILENT}
     return tuple(
         replace(one, **results.get((one.machine, ""), silent)) if one.machine else one
@@ -116,12 +118,12 @@ def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, st
     for one in observed.members:
         host = observed.described[one.name].get("address", "").rpartition(":")[0].strip("[]")
         places[one.name] = one.machine if host else "", host
-    results = _run_at_each(observed, places, lambda host: (installed.tried, encrypt, host, {}))
+    results = _run_at_each(observed, places, lambda host: (release_check.tried, encrypt, host, {}))
     trusted = {one["authority"]: machine for (machine, _), one in results.items()}
     if len(trusted) > 1 and not any(one["problem"] for one in results.values()):
         others = {machine: authority for authority, machine in trusted.items()}
         results = _run_at_each(
-            observed, places, lambda host: (installed.tried, encrypt, host, others)
+            observed, places, lambda host: (release_check.tried, encrypt, host, others)
         )
     silent = {"problem": SILENT}
     problems = [(at[0], results.get(at, silent)["problem"]) for at in places.values() if at[0]]
@@ -130,7 +132,7 @@ def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, st
 
 def old_clients(observed: ObservedCluster) -> list[str]:
     calls = {
-        name: _run_at(handle, installed.old_clients)
+        name: _run_at(handle, release_check.old_clients)
         for name, handle in fleet.members(observed.place.charter.name).items()
         if observed.described.get(name, {}).get("state") == "up"
     }
@@ -155,7 +157,7 @@ def _run_at_each(
             with suppress(ClusterNotFoundError):  # it is just restarting
                 handle = fleet.find(observed.place.charter.name, one.role, one.name)
                 calls[place] = _run_at(handle, *what(place[1]))
-        results |= replies(calls, installed.LOAD_S + ANSWER_S)
+        results |= replies(calls, release_check.LOAD_S + ANSWER_S)
         waiting = [o for o in waiting if o not in first.values() and places[o.name] not in results]
     return results
 
@@ -167,7 +169,7 @@ def describe(cluster: str, member: MemberState) -> dict[str, Any]:
         return {"state": GONE}
     described = fleet.describe({member.name: handle}, ANSWER_S)[member.name]
     if described["state"] == "up":
-        call = _run_at(handle, installed.running, MACHINE)
+        call = _run_at(handle, release_check.running, MACHINE)
         described |= replies({member.name: call}, ANSWER_S).get(member.name, {})
     return described
 
@@ -176,7 +178,7 @@ def describe(cluster: str, member: MemberState) -> dict[str, Any]:
 def upgrade_lock(cluster: str) -> Iterator[None]:
     """Hold the cluster's upgrade lock. Raises UnavailableError if another upgrade holds it."""
     options = {"name": f"{cluster}/upgrade", "namespace": NAMESPACE, "num_cpus": 0}
-    kind: Any = ray.remote(installed.UpgradeLock)
+    kind: Any = ray.remote(release_check.UpgradeLock)
     deadline, lock = time.monotonic() + ALONE_S, None
     while lock is None:
         try:

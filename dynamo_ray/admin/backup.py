@@ -12,13 +12,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
-from dynamo_ray import runtime
 from dynamo_ray.admin.exact import Values, rows_of
 from dynamo_ray.admin.scan import Reader, open_reader
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.reading.listing import ExactRow
-from dynamo_ray.core.reading.sweep import Rows
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.scan.listing import ExactRow
+from dynamo_ray.core.scan.partition_scan import Rows
 from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedError, UnavailableError
+from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
 from dynamo_ray.storage.codec import Record

@@ -14,7 +14,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 from dynamo_ray.core.add_ons.keys import KeyKind, kind_of, set_of_log
-from dynamo_ray.core.first_seen.keys import ID_PREFIX, logs_of
+from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
 
 SET_ROOT = ID_PREFIX
 

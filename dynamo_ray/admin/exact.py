@@ -7,14 +7,14 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.admin.scan import Reader, open_reader
-from dynamo_ray.client.batching import BatchOptions
-from dynamo_ray.client.exact_operations import ExactGets, ExactResult, ExactWrites, ForgottenError
-from dynamo_ray.client.session import Session
-from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.client.exact.operations import ExactGets, ExactResult, ExactWrites, ForgottenError
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
-from dynamo_ray.core.reading.listing import ExactRow, TooFewOwners
+from dynamo_ray.core.scan.listing import ExactRow, TooFewOwners
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.wire.keys import Credentials

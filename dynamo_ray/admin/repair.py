@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from dynamo_ray.admin.node_connections import NodeConnections, json_in
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.messages.kinds import REPAIR, REPAIRED
 from dynamo_ray.wire.keys import Credentials
 

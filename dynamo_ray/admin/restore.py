@@ -17,7 +17,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from dynamo_ray import runtime
 from dynamo_ray.admin import restore_states
 from dynamo_ray.admin.backup import OnProgress, verify
 from dynamo_ray.admin.exact import Values
@@ -33,19 +32,20 @@ from dynamo_ray.admin.restore_report import (
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
-from dynamo_ray.core.reading.retries import StaleRingRetries
+from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import restorer_id
 from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
+from dynamo_ray.process import runtime
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.wire.keys import client_credentials, client_token, peer_credentials
@@ -290,7 +290,7 @@ class _Restorer:
     async def _merge(self, batch: _Batch) -> None:
         """Send keys to their owners. Raises RestoreStoppedError unless W owners fsync them."""
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
-        # from a backup (core/replica/lives.py).
+        # from a backup (core/replica/dot_allocator.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
         answers = await self._ask_all(batch.owners, ANY_EPOCH, message)
         accepted = sum(isinstance(answer, Merged) for answer in answers)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from dynamo_ray import runtime
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.composites import composite_of_part, composite_of_root, tracks_parts
 from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
@@ -19,8 +18,9 @@ from dynamo_ray.admin.restore_selection import own_prefix, quoted, selects
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.tombstones import versions_of
-from dynamo_ray.client.exact_operations import ExactResult
+from dynamo_ray.client.exact.operations import ExactResult
 from dynamo_ray.errors import BackupRefusedError, BadRequestError
+from dynamo_ray.process import runtime
 
 # A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
 SHORTENED = 0.9

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from typing import TypeVar
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.reading.listing import ExactRow
+from dynamo_ray.core.scan.listing import ExactRow
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup

@@ -6,16 +6,16 @@ from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 from dynamo_ray.admin.restore_report import Outcome
-from dynamo_ray.client.crdt import encoding
-from dynamo_ray.core.crdt import value as crdt
-from dynamo_ray.core.crdt.folding import fold
-from dynamo_ray.core.crdt.header import MAGIC, is_reservation, is_shared
-from dynamo_ray.core.crdt.restoring import reset
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.garbage import is_plain_value
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import live_versions, overwriting
 from dynamo_ray.core.versions.version import PAYLOAD_AT, State, Version, clock_of, decode
+from dynamo_ray.crdt import encoding
+from dynamo_ray.crdt.logic import value as crdt
+from dynamo_ray.crdt.logic.folding import fold
+from dynamo_ray.crdt.logic.header import MAGIC, is_reservation, is_shared
+from dynamo_ray.crdt.logic.restoring import reset
 from dynamo_ray.errors import WrongTypeError
 
 

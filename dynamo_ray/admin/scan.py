@@ -8,13 +8,14 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.messages.kinds import LIST
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.upkeep import Copied, Copy, Scan, Scanned
-from dynamo_ray.core.reading.listing import ExactListing, Listed, TooFewOwners, Unsupported
-from dynamo_ray.core.reading.sweep import (
+from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
+from dynamo_ray.core.replica.pages import is_ascending
+from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
+from dynamo_ray.core.scan.partition_scan import (
     EpochMismatch,
     FetchView,
     Page,
@@ -23,7 +24,6 @@ from dynamo_ray.core.reading.sweep import (
     Sweep,
     SweepDone,
 )
-from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
 

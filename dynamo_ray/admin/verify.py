@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
     Descend,
@@ -24,9 +24,9 @@ from dynamo_ray.core.messages.upkeep import (
     Enumerate,
     Enumerated,
 )
-from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.core.repair.handover import MAX_CLOSED_MS
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, bucket_of, differing
+from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4

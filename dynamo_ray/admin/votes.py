@@ -18,13 +18,13 @@ from typing import Any
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.admin.restore import ClusterInternals, peer_connections
 from dynamo_ray.admin.scan import key_before, open_reader
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.ring import by_name, partition_of
 from dynamo_ray.core.messages.kinds import LIST, REPAIR, REPAIRED
+from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
-from dynamo_ray.core.messages.upkeep import Copied
-from dynamo_ray.core.reading.listing import Listed, TooFewOwners
-from dynamo_ray.core.reading.retries import StaleRingRetries
+from dynamo_ray.core.scan.listing import Listed, TooFewOwners
+from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.wire.keys import Credentials
 

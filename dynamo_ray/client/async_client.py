@@ -9,24 +9,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Se
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
-from dynamo_ray import runtime
-from dynamo_ray.client.batching import BatchOptions, DefaultTimeout
-from dynamo_ray.client.coding import BYTES, Coding, coding_of
-from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-from dynamo_ray.client.crdt.change_queue import ChangeQueue
-from dynamo_ray.client.crdt.guard import OpenedKeys, check_plain
-from dynamo_ray.client.crdt.key import CrdtKey
-from dynamo_ray.client.direct import DirectCalls
-from dynamo_ray.client.exact import AsyncExactKeys
-from dynamo_ray.client.options import (
-    Buffer,
-    CopyOptions,
-    TypedCodec,
-)
-from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
-from dynamo_ray.client.reply_errors import outcomes_of
-from dynamo_ray.client.results import Found, Written, left_ms, written_of
-from dynamo_ray.client.rows import (
+from dynamo_ray.client.arguments import (
     K,
     Key,
     Row,
@@ -43,16 +26,32 @@ from dynamo_ray.client.rows import (
     valid_puts,
     value_bytes,
 )
-from dynamo_ray.client.session import Session
-from dynamo_ray.client.shared_sessions import SharedSession, share_session
-from dynamo_ray.client.single_requests import SingleRequests
+from dynamo_ray.client.blocking.direct import DirectCalls
+from dynamo_ray.client.coding import BYTES, Coding, coding_of
+from dynamo_ray.client.exact.api import AsyncExactKeys
+from dynamo_ray.client.options import (
+    Buffer,
+    CopyOptions,
+    TypedCodec,
+)
+from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
+from dynamo_ray.client.results import Found, Written, left_ms, written_of
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.traces import Trace
-from dynamo_ray.client.tracing import traced
+from dynamo_ray.client.tracing.requests import traced
+from dynamo_ray.client.tracing.traces import Trace
+from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
+from dynamo_ray.client.transport.reply_errors import outcomes_of
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
+from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
+from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.crdt.change_queue import ChangeQueue
+from dynamo_ray.crdt.guard import OpenedKeys, check_plain
+from dynamo_ray.crdt.key import CrdtKey
+from dynamo_ray.crdt.logic.value import Kind
 from dynamo_ray.errors import (
     BadRequestError,
     ClosedError,
@@ -64,11 +63,12 @@ from dynamo_ray.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver, V, resolver_of
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.background import BackgroundLoop, User
-    from dynamo_ray.client.staleness import Staleness
+    from dynamo_ray.client.blocking.background import BackgroundLoop, User
+    from dynamo_ray.client.tracing.staleness import Staleness
 
 T = TypeVar("T")
 UPDATE_TRIES = 5
@@ -529,7 +529,7 @@ class AsyncClient(Generic[V]):
         For `for_s` seconds, this writes and reads 32 test keys named `dynamo-ray:staleness:…`, and
         then deletes them. Raises a DynamoError if no test reached all owners of its key.
         """
-        from dynamo_ray.client.staleness import measure_staleness
+        from dynamo_ray.client.tracing.staleness import measure_staleness
 
         return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 

@@ -13,8 +13,8 @@ from itertools import chain, islice
 from operator import length_hint
 from typing import Any, TypeVar
 
-from dynamo_ray import machine
 from dynamo_ray.errors import BadRequestError
+from dynamo_ray.process import memory
 
 T = TypeVar("T")
 # The least memory for one item, apart from its text.
@@ -32,7 +32,7 @@ _IN_MEMORY: tuple[type[Any], ...] = list, tuple, set, frozenset, dict, *_VIEWS
 def memory_limit() -> int:
     """Return the most memory that the machine, the container and `ulimit` allow this process."""
     limits = [resource.getrlimit(one)[0] for one in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    return min((one for one in (machine.memory(), *limits) if one > 0), default=sys.maxsize)
+    return min((one for one in (memory.memory(), *limits) if one > 0), default=sys.maxsize)
 
 
 def bounded(given: Iterable[T]) -> Iterator[T]:

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from dynamo_ray import runtime
-from dynamo_ray.worker_thread import in_daemon_thread as in_daemon_thread
+from dynamo_ray.process import runtime
+from dynamo_ray.process.worker_thread import in_daemon_thread as in_daemon_thread
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
@@ -300,7 +300,9 @@ class _BulkWrite:
         options = self._options
         extra: dict[str, Any] = {}
         if expiries := {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}:
-            extra["expiries_ms"] = expiries  # only exact keys have expiry times here (cli/exact.py)
+            extra["expiries_ms"] = (
+                expiries  # only exact keys have expiry times here (cli/keys/exact.py)
+            )
         try:
             await self._client.put_many(
                 {key: item.value for key, item in items.items()},

@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dynamo_ray import codecs
-from dynamo_ray.client.crdt.guard import check_plain
-from dynamo_ray.client.reply_errors import outcomes_of
+from dynamo_ray.client.arguments import InvalidValue, Key, items_of, key_bytes, value_bytes
 from dynamo_ray.client.results import ExactFound, Found, preview, value_to_update
-from dynamo_ray.client.rows import InvalidValue, Key, items_of, key_bytes, value_bytes
-from dynamo_ray.core.crdt.header import is_shared
+from dynamo_ray.client.transport.reply_errors import outcomes_of
+from dynamo_ray.crdt.guard import check_plain
+from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.errors import (
     NUMBER,
     BadRequestError,

@@ -9,7 +9,7 @@ from dynamo_ray.codecs import Codec, CodecLike
 from dynamo_ray.resolvers import Resolver
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.traces import Trace
+    from dynamo_ray.client.tracing.traces import Trace
 
 T = TypeVar("T")
 Buffer = bytearray | memoryview  # accepted in the place of bytes

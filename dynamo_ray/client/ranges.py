@@ -11,10 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import suppress
 from typing import Any, Generic, TypedDict, TypeVar
 
-from dynamo_ray import runtime
-from dynamo_ray.client.requesting import ask_channel
-from dynamo_ray.client.rows import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
+from dynamo_ray.client.transport.failover import ask_channel
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
@@ -26,6 +25,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     shown,
 )
+from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]

@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
-from dynamo_ray.client.crdt.contents import shared_contents
-from dynamo_ray.client.crdt.encoding import merged_payload
-from dynamo_ray.client.crdt.guard import check_plain
-from dynamo_ray.core.crdt.header import is_shared
-from dynamo_ray.core.versions.repeats import visible_state
+from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     EXPIRY_AT,
@@ -24,6 +20,10 @@ from dynamo_ray.core.versions.version import (
     is_simple,
     never_expires,
 )
+from dynamo_ray.crdt.contents import shared_contents
+from dynamo_ray.crdt.encoding import merged_payload
+from dynamo_ray.crdt.guard import check_plain
+from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.errors import WrongTypeError, shown
 from dynamo_ray.native import module
 from dynamo_ray.resolvers import Resolver, Sibling, V_co, conflict_of, resolved_bytes, resolver_of

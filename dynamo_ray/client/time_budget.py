@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 
 MIN_STEP_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
 

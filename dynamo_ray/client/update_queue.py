@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Any, TypeVar
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 HOLD_S = 5.0

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from dynamo_ray.lazily import names_from
+from dynamo_ray.process.lazy_imports import names_from
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import Cluster, attach, client_at, scan, start, status

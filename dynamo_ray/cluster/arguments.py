@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
-from dynamo_ray.client.rows import int_of, seconds_of
+from dynamo_ray.client.arguments import int_of, seconds_of
 from dynamo_ray.errors import WrongTypeError
 
 T = TypeVar("T")

@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import uvloop
 
-from dynamo_ray import codecs, green
-from dynamo_ray.actors import inquiry
-from dynamo_ray.actors.ray_selection import is_connected, parents_ray
+from dynamo_ray import codecs
+from dynamo_ray.actors.ray_cluster import address_lookup
+from dynamo_ray.actors.ray_cluster.ray_selection import is_connected, parents_ray
+from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.bounds import KEY_BYTES, read_into
-from dynamo_ray.client.channels import Channel, OpenChannel
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
-from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.channels import Channel, OpenChannel
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.running import only_cluster
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.membership.charter import charter_from
+from dynamo_ray.core.membership.cluster_config import charter_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import (
@@ -43,7 +43,9 @@ from dynamo_ray.errors import (
     WrongTypeError,
     shown,
 )
-from dynamo_ray.profiles import (
+from dynamo_ray.process import green
+from dynamo_ray.process.worker_thread import in_daemon_thread
+from dynamo_ray.profiles.files import (
     Profile,
     check_name,
     existing_ray,
@@ -57,10 +59,9 @@ from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, TokenError
 from dynamo_ray.wire.keys import Credentials, client_credentials
 from dynamo_ray.wire.options import Options
-from dynamo_ray.worker_thread import in_daemon_thread
 
 if TYPE_CHECKING:
-    from dynamo_ray.server.embedded import EmbeddedChannel
+    from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 
 T = TypeVar("T")
 CONNECT_S = 5.0
@@ -334,7 +335,7 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
 
         channels, opens = ray_channels(name), partial(ray_channel, name)
     elif way.coordination == "client":
-        from dynamo_ray.server.embedded_restarts import EmbeddedCoordinator
+        from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 
         assert finder is not None
         channels = {"here": EmbeddedCoordinator(await _embedded(location), finder.embedded)}
@@ -347,7 +348,7 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
 
 
 async def _embedded(location: Location) -> EmbeddedChannel:
-    from dynamo_ray.server.embedded import embedded_channel
+    from dynamo_ray.server.coordinator.embedded import embedded_channel
 
     charter, view = charter_from(location.details["charter"]), view_from(location.details["view"])
     return await embedded_channel(charter, location.details["secrets"], view)
@@ -406,8 +407,8 @@ def _is_in(known: Profile, ray_address: str) -> bool:
 
 def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
     if not ray_address:
-        return inquiry.as_values(inquiry.locate(name))
-    details = inquiry.ask(name, ray_address)
+        return address_lookup.as_values(address_lookup.locate(name))
+    details = address_lookup.ask(name, ray_address)
     if ":" in ray_address:  # do not cache "auto", which may mean another Ray cluster next time
         cluster_id, addresses = details["charter"]["cluster_id"], details["addresses"]
         token = details["token"]

@@ -21,6 +21,15 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 import pyarrow as pa
 
 from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.client.arguments import (
+    Key,
+    bool_of,
+    key_bytes,
+    quorum_of,
+    timeout_of,
+    ttl_ms_of,
+    value_bytes,
+)
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import (
     MAX_REFUSALS,
@@ -31,18 +40,8 @@ from dynamo_ray.client.bulk_write import (
     WriteOptions,
     write_all,
 )
-from dynamo_ray.client.crdt.contents import shared_contents
 from dynamo_ray.client.options import PutOptions
 from dynamo_ray.client.results import shown_at
-from dynamo_ray.client.rows import (
-    Key,
-    bool_of,
-    key_bytes,
-    quorum_of,
-    timeout_of,
-    ttl_ms_of,
-    value_bytes,
-)
 from dynamo_ray.cluster.connecting import (
     Way,
     connect_args,
@@ -54,7 +53,8 @@ from dynamo_ray.cluster.connecting import (
 )
 from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
-from dynamo_ray.core.crdt.header import is_shared
+from dynamo_ray.crdt.contents import shared_contents
+from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,

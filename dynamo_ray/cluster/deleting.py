@@ -18,12 +18,12 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import ray_selection
 from dynamo_ray.actors.disk_names import delete_name
+from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.directory import delete_record, keep_deleting, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import (
@@ -33,7 +33,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
     WrongTypeError,
 )
-from dynamo_ray.profiles import (
+from dynamo_ray.profiles.files import (
     check_name,
     data_dir_to_start,
     forget,

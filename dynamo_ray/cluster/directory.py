@@ -28,7 +28,7 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
-from dynamo_ray.core.membership.charter import FORMAT, Charter, CharterError, charter_from
+from dynamo_ray.core.membership.cluster_config import FORMAT, Charter, CharterError, charter_from
 from dynamo_ray.core.membership.following import REPLACE_AFTER_S
 from dynamo_ray.core.membership.machines import (
     CORES,
@@ -58,7 +58,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
     WrongTypeError,
 )
-from dynamo_ray.profiles import CHARTER_FILE, load_profile, write_private
+from dynamo_ray.profiles.files import CHARTER_FILE, load_profile, write_private
 from dynamo_ray.server.host import MemoryBudget, cores
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.identity import PATH as IDENTITY

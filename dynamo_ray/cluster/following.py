@@ -14,7 +14,7 @@ from pathlib import Path
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.errors import BadRequestError, DataDirectoryError
-from dynamo_ray.profiles import CHARTER_FILE, load_profile
+from dynamo_ray.profiles.files import CHARTER_FILE, load_profile
 
 _log = logging.getLogger("dynamo_ray.start")
 

@@ -13,20 +13,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, Unpack, overload
 
-from dynamo_ray import profiles
-from dynamo_ray.actors import ray_selection
-from dynamo_ray.actors.uninterrupted import uninterrupted
+from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.admin.exact import scan_exact
-from dynamo_ray.admin.redis_status import RedisStatus
 from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
 from dynamo_ray.admin.scan import scan as scan_keys
 from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.status import status as query_status
-from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
+from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.client.rows import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.cluster import backups, directory, following
-from dynamo_ray.cluster import redis_port as redis
 from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
     Way,
@@ -40,7 +37,7 @@ from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, kill_error, only_cluster
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
@@ -58,7 +55,10 @@ from dynamo_ray.errors import (
     DynamoError,
     WrongTypeError,
 )
-from dynamo_ray.ray_options import AttachOptions, StartOptions
+from dynamo_ray.profiles import files
+from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
+from dynamo_ray.redis.admin import port_changes as redis
+from dynamo_ray.redis.admin.status import RedisStatus
 from dynamo_ray.wire.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
@@ -207,7 +207,7 @@ class Cluster(NodeChanges):
         _check_no_host(host, has_machines)
         pool_setting.set_automatic(place.charter.cluster_id, has_machines and not names)
         self.addresses = pool.scale(place, plan, host or place.host).addresses
-        profiles.save_addresses(self.name, self.charter.cluster_id, self.addresses)
+        files.save_addresses(self.name, self.charter.cluster_id, self.addresses)
         return plan
 
     def redis_url(self) -> str:
@@ -231,7 +231,7 @@ class Cluster(NodeChanges):
 
         Raises BadRequestError if the node does not run on this machine.
         """
-        from dynamo_ray.actors import log_filter
+        from dynamo_ray.actors.ray_cluster import log_filter
 
         for node in self.status().nodes:
             if node.name == name and node.pid:
@@ -258,7 +258,7 @@ class Cluster(NodeChanges):
         fleet.stop(list(fleet.members(self.name).values()))
         if late := fleet.members(self.name):  # a coordinator may just have recreated a member
             fleet.stop(list(late.values()))
-        profiles.remove_profile(self.name, ray_goes_on=True)
+        files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
         if fleet.clusters():
             return
@@ -352,7 +352,7 @@ def start(
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     ray_selection.check_options(start, ray_options)
-    profiles.check_name(name)
+    files.check_name(name)
     exist_ok = bool_of("exist_ok", exist_ok)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise WrongTypeError(wrong_type_text("data_dir", data_dir, "the path of a folder"))
@@ -376,8 +376,8 @@ def start(
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
-    folder = profiles.data_dir_to_start(name) if data_dir is None else Path(data_dir)
-    with profiles.starting(str(folder.absolute()), name, wait=exist_ok):
+    folder = files.data_dir_to_start(name) if data_dir is None else Path(data_dir)
+    with files.starting(str(folder.absolute()), name, wait=exist_ok):
         return _start(
             name, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
         )
@@ -394,7 +394,7 @@ def _start(
     ray_options: StartOptions,
 ) -> Cluster:
     if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
-        profiles.check_mounted(name, folder)
+        files.check_mounted(name, folder)
         directory.check_start(folder, name, arguments)
         directory.check_host(host or LOOPBACK)
         directory.check_encryption(folder, arguments, host or LOOPBACK)
@@ -418,7 +418,7 @@ def _start(
             " clients run on other machines, set host to an address that they can reach",
             host,
         )
-    profiles.check_mounted(name, folder)
+    files.check_mounted(name, folder)
     arguments = _with_machines(arguments, folder, host)
     machines = arguments.machines
     if not machines:
@@ -433,7 +433,7 @@ def _start(
     machines = [one for one in machines if one.name in used or not one.is_new]
     stored = following.to_start_with(redis.to_start_with(stored, arguments), arguments)
     address = fleet.ray_address()
-    profile = profiles.Profile(
+    profile = files.Profile(
         name,
         stored.charter.cluster_id.hex(),
         addresses=[],
@@ -442,9 +442,9 @@ def _start(
         ray_address=address,
         ray={"temp_dir": fleet.temp_dir(), "address": address}
         if owns_ray
-        else profiles.access_to(address, name),
+        else files.access_to(address, name),
     )
-    profiles.note_start(profile)
+    files.note_start(profile)
     try:
         cluster = _launch(stored, host or "", coordinators, machines)
     except ClusterExistsError:  # another process started the cluster first
@@ -454,7 +454,7 @@ def _start(
     except BaseException:
         uninterrupted(_undo, stored)
         raise
-    profiles.save_profile(replace(profile, addresses=cluster.addresses, token=cluster.token))
+    files.save_profile(replace(profile, addresses=cluster.addresses, token=cluster.token))
     cluster._owns_ray = owns_ray
     return cluster
 
@@ -489,16 +489,17 @@ def attach(
     raise BadRequestError, unless `ignore_reinit_error` is set.
     """
     ray_selection.check_options(attach, ray_options)
-    name = profiles.check_name(only_cluster() if name is None else name)
+    name = files.check_name(only_cluster() if name is None else name)
     ray_selection.attach_to_ray_of(name, ray_address, ray_options)
-    from dynamo_ray.actors import fleet, inquiry
+    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import address_lookup
 
     try:
-        place = inquiry.locate(name)
+        place = address_lookup.locate(name)
     except ClusterNotFoundError as error:
-        profile = profiles.load_profile(name)
+        profile = files.load_profile(name)
         if profile is None or profile.ray_address == fleet.ray_address():
-            raise ClusterNotFoundError(profiles.missing(name, str(error))) from error
+            raise ClusterNotFoundError(files.missing(name, str(error))) from error
         raise ClusterNotFoundError(
             f"cannot attach: cluster {name!r} is in the Ray cluster at {profile.ray_address}, but"
             f" this process is connected to the one at {fleet.ray_address()}; to only read and"
@@ -645,7 +646,7 @@ def _undo(stored: StoredCluster) -> None:
     with suppress(DynamoError):
         directory.undo(stored, placement.do_on)
         if not fleet.member_names(name, fleet.NODE):  # `stop` needs the record if nodes remain
-            profiles.note_undone(name)
+            files.note_undone(name)
 
 
 def _launch(

@@ -23,7 +23,7 @@ def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
 def logs_through_ray(cluster: str, member: str, ray_address: str) -> Logs:
     """Search every Ray node, because a member may have run on several."""
     from dynamo_ray.actors import placement
-    from dynamo_ray.actors.attaching import attach_ray
+    from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 
     attach_ray(ray_address)
     asked = len(placement.alive_ids())

@@ -15,15 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import profiles
-from dynamo_ray.client.rows import bool_of, seconds_of
+from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
 from dynamo_ray.cluster.directory import plain_settings
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.reconfiguring import Restart
 from dynamo_ray.cluster.upgrading import Upgrade
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import removal_by_operator
 from dynamo_ray.core.membership.following_checks import holds_nothing
@@ -34,6 +33,7 @@ from dynamo_ray.core.membership.replacement import machine_for_replacement
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
+from dynamo_ray.profiles import files
 
 # Polling queries every member and competes with clients, so it slows down during a long wait.
 POLL_S, POLL_S_MAX = 0.2, 2.0
@@ -177,7 +177,8 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | None:
-    from dynamo_ray.actors import fleet, presence
+    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import presence
 
     used = [member.machine for member in placement.ring.members]
     if not any(used):
@@ -219,7 +220,7 @@ def _adjust_pool(name: str) -> None:
 
     try:
         if info := pool.reconcile(name):
-            profiles.save_addresses(name, info.charter.cluster_id, info.addresses)
+            files.save_addresses(name, info.charter.cluster_id, info.addresses)
     except UnavailableError as error:  # the other coordinators serve, so the change can go on
         _warn(f"a coordinator did not start ({error}); the cluster keeps trying")
 

@@ -19,7 +19,7 @@ from dynamo_ray.core.membership.replacement import crowded_by, possible_spread
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
-from dynamo_ray.profiles import check_name
+from dynamo_ray.profiles.files import check_name
 
 States = Mapping[str, str]
 Planner = Callable[[Ring, States], Plan]

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.cluster import upgrading
 from dynamo_ray.cluster.directory import keep_charter
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED
 from dynamo_ray.core.setting_changes import changed, differences, flat, steps, weakenings
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
-from dynamo_ray.profiles import CHARTER_FILE
+from dynamo_ray.profiles.files import CHARTER_FILE
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster

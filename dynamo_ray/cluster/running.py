@@ -12,15 +12,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors.local_ray import command_of as command_of
-from dynamo_ray.actors.local_ray import end as end
-from dynamo_ray.actors.local_ray import launch as launch
-from dynamo_ray.actors.local_ray import leave as leave
-from dynamo_ray.actors.local_ray import use as use
-from dynamo_ray.actors.ray_selection import is_connected
+from dynamo_ray.actors.ray_cluster.local_ray import command_of as command_of
+from dynamo_ray.actors.ray_cluster.local_ray import end as end
+from dynamo_ray.actors.ray_cluster.local_ray import launch as launch
+from dynamo_ray.actors.ray_cluster.local_ray import leave as leave
+from dynamo_ray.actors.ray_cluster.local_ray import use as use
+from dynamo_ray.actors.ray_cluster.ray_selection import is_connected
 from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
-from dynamo_ray.profiles import (
+from dynamo_ray.profiles.files import (
     Profile,
     data_dir_of,
     is_held,
@@ -197,7 +197,7 @@ def _remove_abandoned(temp_dir: str) -> None:
 
 
 def is_ray_mismatch(error: Exception) -> bool:
-    from dynamo_ray.actors.attaching import RayMismatchError
+    from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
 
     return isinstance(error, RayMismatchError)
 

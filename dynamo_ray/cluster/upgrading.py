@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dynamo_ray.actors.uninterrupted import uninterrupted
+from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.directory import (
     OFF,
     check_encrypt,
@@ -35,7 +35,7 @@ from dynamo_ray.core.membership.rolling import (
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.profiles import CHARTER_FILE, save_addresses
+from dynamo_ray.profiles.files import CHARTER_FILE, save_addresses
 from dynamo_ray.wire.encryption import SECRET
 
 if TYPE_CHECKING:
@@ -146,9 +146,10 @@ def check_installed(members: tuple[MemberState, ...]) -> None:
 
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
-    from dynamo_ray.actors import redis_setting, rolling_restart
+    from dynamo_ray.actors import rolling_restart
+    from dynamo_ray.redis.admin import port_setting
 
-    if encrypt == SECRET and redis_setting.read(observed.place.charter.cluster_id):
+    if encrypt == SECRET and port_setting.read(observed.place.charter.cluster_id):
         raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")
     if old := without_tls(observed.members):
         raise BadRequestError(

@@ -14,9 +14,9 @@ from weakref import WeakValueDictionary
 
 from langgraph.checkpoint.base import empty_checkpoint
 
-from dynamo_ray import runtime
 from dynamo_ray.langgraph.connection import Work
-from dynamo_ray.langgraph.thread import Thread
+from dynamo_ray.langgraph.threads.thread import Thread
+from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dynamo_ray.langgraph.records import CheckpointEntry, Head, WritesEntry
+from dynamo_ray.langgraph.threads.records import CheckpointEntry, Head, WritesEntry
 
 # LangGraph's names for a caller's input, and for its special channels.
 NULL_TASK = "00000000-0000-0000-0000-000000000000"

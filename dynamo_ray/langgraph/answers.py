@@ -15,7 +15,7 @@ from langgraph.checkpoint.base import PendingWrite
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from dynamo_ray.langgraph.admission import NULL_TASK, RESUME, Refusal
-from dynamo_ray.langgraph.serializing import is_same
+from dynamo_ray.langgraph.threads.serializing import is_same
 
 Task = tuple[str, str, str]  # a namespace, a checkpoint id and a task id
 

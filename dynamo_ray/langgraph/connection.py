@@ -15,11 +15,10 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.blocking import Client
-from dynamo_ray.client.lock_driver import LockDriver
-from dynamo_ray.client.locks import acquire_blocking, release_blocking
+from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.client.exact.lock_driver import LockDriver
+from dynamo_ray.client.exact.locks import acquire_blocking, release_blocking
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import (
     BadRequestError,
@@ -31,6 +30,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, T]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.langgraph.thread import Thread
+from dynamo_ray.langgraph.threads.thread import Thread
 
 INTERVAL_S, TIMEOUT_S = 1.0, 3.0
 

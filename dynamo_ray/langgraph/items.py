@@ -15,14 +15,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import Item, PutOp, SearchItem
 
-from dynamo_ray import runtime
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
 from dynamo_ray.langgraph import item_values, layout
 from dynamo_ray.langgraph.connection import Backoff, Connection
 from dynamo_ray.langgraph.errors import UnreadableDataError
-from dynamo_ray.langgraph.records import FORMAT, NEWEST_FORMAT, check_format
-from dynamo_ray.langgraph.thread import random_name
+from dynamo_ray.langgraph.threads.records import FORMAT, NEWEST_FORMAT, check_format
+from dynamo_ray.langgraph.threads.thread import random_name
+from dynamo_ray.process import runtime
 
 AnyItem = TypeVar("AnyItem", Item, SearchItem)
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph.records import Large, Paged
+from dynamo_ray.langgraph.threads.records import Large, Paged
 
 LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID

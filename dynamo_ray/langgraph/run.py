@@ -15,18 +15,19 @@ from typing import Any, cast
 from weakref import WeakValueDictionary, ref
 
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.langgraph import admission, heartbeat, ordering, paging
+from dynamo_ray.langgraph import admission, heartbeat
 from dynamo_ray.langgraph.activity import Activity, id_for_now
 from dynamo_ray.langgraph.admission import NULL_TASK, Position, Refusal, position_of
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.chains import Chain
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
-from dynamo_ray.langgraph.ordering import Name
-from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry, Head, WritesEntry
-from dynamo_ray.langgraph.serializing import Channels, Typed
-from dynamo_ray.langgraph.snapshot import StaleSnapshotError
-from dynamo_ray.langgraph.thread import Attempts, State, Thread, random_name
-from dynamo_ray.langgraph.transcripts import Transcripts
+from dynamo_ray.langgraph.threads import ordering, paging
+from dynamo_ray.langgraph.threads.ordering import Name
+from dynamo_ray.langgraph.threads.records import ROOT, CheckpointEntry, Entry, Head, WritesEntry
+from dynamo_ray.langgraph.threads.serializing import Channels, Typed
+from dynamo_ray.langgraph.threads.snapshot import StaleSnapshotError
+from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, random_name
+from dynamo_ray.langgraph.threads.transcripts import Transcripts
 from dynamo_ray.langgraph.turn import Turn, busy
 
 # The checkpoint that ends a step follows the step's last writes at once. They wait this long for

@@ -29,7 +29,7 @@ from dynamo_ray.langgraph.admission import Refusal
 from dynamo_ray.langgraph.chains import Chain, running_nodes, starting_graph
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
 from dynamo_ray.langgraph.run import Run
-from dynamo_ray.langgraph.thread import Thread
+from dynamo_ray.langgraph.threads.thread import Thread
 from dynamo_ray.langgraph.turn import current_turn
 
 RUNTIME, TASK_ID, DURABILITY = "__pregel_runtime", "__pregel_task_id", "__pregel_durability"

@@ -22,17 +22,15 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph import activity, admission, garbage, history, rewriting, serializing
+from dynamo_ray.langgraph import activity, admission
 from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import ERROR, NULL_TASK, PUSH, RESUME, Refusal
 from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import Work, connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
-from dynamo_ray.langgraph.history import Listing, Query
 from dynamo_ray.langgraph.layout import check_prefix
-from dynamo_ray.langgraph.records import ROOT, CheckpointEntry, Entry
 from dynamo_ray.langgraph.run import Run
 from dynamo_ray.langgraph.runs import (
     Runs,
@@ -42,9 +40,12 @@ from dynamo_ray.langgraph.runs import (
     is_nested,
     writes_only_at_exit,
 )
-from dynamo_ray.langgraph.serializing import Decoder
-from dynamo_ray.langgraph.snapshot import Snapshot
-from dynamo_ray.langgraph.thread import State, Thread, Threads
+from dynamo_ray.langgraph.threads import garbage, history, rewriting, serializing
+from dynamo_ray.langgraph.threads.history import Listing, Query
+from dynamo_ray.langgraph.threads.records import ROOT, CheckpointEntry, Entry
+from dynamo_ray.langgraph.threads.serializing import Decoder
+from dynamo_ray.langgraph.threads.snapshot import Snapshot
+from dynamo_ray.langgraph.threads.thread import State, Thread, Threads
 from dynamo_ray.langgraph.turn import Turn
 
 

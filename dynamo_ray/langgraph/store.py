@@ -22,7 +22,7 @@ from langgraph.store.base import (
 )
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.blocking import Client
+from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.langgraph import layout, matching
 from dynamo_ray.langgraph.activity import POLL_S

@@ -16,8 +16,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from dynamo_ray import runtime
-from dynamo_ray.client.lock_driver import LockDriver
+from dynamo_ray.client.exact.lock_driver import LockDriver
 from dynamo_ray.core.add_ons.keys import TURN_MARK
 from dynamo_ray.core.client.lock import Terms
 from dynamo_ray.errors import BadRequestError, DynamoError, LockBusyError
@@ -25,7 +24,8 @@ from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import end_epoch
 from dynamo_ray.langgraph.connection import RETRY_S
 from dynamo_ray.langgraph.errors import ThreadBusyError, TurnLostError
-from dynamo_ray.langgraph.thread import Attempts, Thread, random_name
+from dynamo_ray.langgraph.threads.thread import Attempts, Thread, random_name
+from dynamo_ray.process import runtime
 
 BUSY = "is held by another turn; try again later, or wait with saver.turn(thread_id, wait_s=...)"
 

@@ -1,5 +1,5 @@
 /* Helpers that process a client's whole batch of keys or values in one call. They give the same
- * results as the slower Python code in client/rows.py and wire/frames.py. */
+ * results as the slower Python code in client/arguments.py and wire/frames.py. */
 #include "functions.h"
 #include "frames.h"
 

@@ -1,6 +1,6 @@
 #include "ends.h"
 
-/* The last bytes of a mark's writer id (core/versions/repeats.py). */
+/* The last bytes of a mark's writer id (core/versions/duplicate_puts.py). */
 enum { MARK_KIND_AT = NODE_ID_SIZE + PUT_ID_SIZE, REPLACED = 255, SHOWN = 254 };
 
 /* Return whether the marks in a state's clock hide the versions of this put from reads. */

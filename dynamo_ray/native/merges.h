@@ -1,6 +1,6 @@
 /* Joins clocks and merges states, as core/versions/clock.py and merge.py do.
  *
- * A merge that might add or drop a mark (core/versions/repeats.py), or that meets two different
+ * A merge that might add or drop a mark (core/versions/duplicate_puts.py), or that meets two different
  * copies of one version, is left to the slow path. Both are rare. */
 #ifndef DYNAMO_RAY_MERGES_H
 #define DYNAMO_RAY_MERGES_H

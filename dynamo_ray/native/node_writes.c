@@ -102,7 +102,7 @@ static bool is_retry(const Node *node, const State *held, const StoredId *put) {
     return held != NULL && (has_version_of(held, put->id) || has_mark(held, put->id));
 }
 
-/* Rule new-lives: choose a version's dot, as core/replica/lives.py does. */
+/* Rule new-lives: choose a version's dot, as core/replica/dot_allocator.py does. */
 static int choose_dot(Node *node, const Row *row, const State *held, NewVersion *version) {
     if (PySet_GET_SIZE(node->ended)) {
         PyObject *key = to_bytes(row->key);

@@ -1,4 +1,4 @@
-/* The layout of an owner's reading of an exact key; see core/messages/readings.py. */
+/* The layout of an owner's reading of an exact key; see core/messages/read_replies.py. */
 #ifndef DYNAMO_RAY_READINGS_H
 #define DYNAMO_RAY_READINGS_H
 

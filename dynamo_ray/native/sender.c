@@ -2,7 +2,7 @@
  *
  * A program that awaits each operation has only one in flight, so it needs no queue or accounting.
  * `submit` sends the request and returns a future, which `take` resolves when the reply arrives. If
- * anything unusual happens, client/single_requests.py calls `detach` to move the operation to the
+ * anything unusual happens, client/transport/single_requests.py calls `detach` to move the operation to the
  * slow path. Operations also take the slow path while others are in flight, unless the sender is
  * pipelined: routing by key leaves too few operations for each coordinator to form batches. */
 #include "sender.h"
@@ -148,7 +148,7 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
     return PyErr_Occurred() ? -1 : 1;
 }
 
-/* submit(row, options, is_exact=False): `options` is a BatchOptions (client/batching.py). */
+/* submit(row, options, is_exact=False): `options` is a BatchOptions (client/transport/batching.py). */
 static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
     unsigned long long last;

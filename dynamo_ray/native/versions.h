@@ -51,7 +51,7 @@ bool covers(const State *state, const uint8_t *writer, uint64_t counter);
 /* Return the latest writer in the version vector that has this prefix, or NULL; see `own_dot`. */
 const uint8_t *own_writer(const State *state, const uint8_t *prefix);
 
-/* ---- marks (core/versions/repeats.py) */
+/* ---- marks (core/versions/duplicate_puts.py) */
 
 size_t mark_count(const State *state);
 

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
-from dynamo_ray import runtime
-from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.pipeline import Pipeline
 from dynamo_ray.redis.plain_gets import keys_of_gets
 from dynamo_ray.redis.replies import Reply, encode, encode_pieces

@@ -13,14 +13,14 @@ from functools import partial
 from types import CoroutineType
 from typing import Protocol
 
-from dynamo_ray import runtime
-from dynamo_ray.core.redis.budget import Budget, OverBudget
-from dynamo_ray.core.redis.cell import CommandError
-from dynamo_ray.core.redis.jobs import Words
-from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands.plans import Plan, constant, join_all
+from dynamo_ray.redis.commands.table import COMMANDS
+from dynamo_ray.redis.logic.budget import Budget, OverBudget
+from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.parser import Parser, ProtocolError
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
-from dynamo_ray.redis.plans import Plan, constant, join_all
 from dynamo_ray.redis.replies import Reply
 from dynamo_ray.redis.session import Session
 from dynamo_ray.redis.store import NO_TIME

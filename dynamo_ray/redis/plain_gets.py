@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from dynamo_ray import runtime
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.process import runtime
 from dynamo_ray.redis.store import Ask
 
 MAX_INPUT_BYTES = 4096

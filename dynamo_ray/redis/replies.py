@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dynamo_ray.core.redis.cell import CommandError
+from dynamo_ray.redis.logic.cell import CommandError
 
 Reply = Any
 PIECE_BYTES = 64 * 1024

@@ -9,16 +9,16 @@ import resource
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from dynamo_ray import runtime
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
-from dynamo_ray.core.redis.cell import CommandError
 from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands.cursors import Cursors
+from dynamo_ray.redis.commands.key_count import KeyCount
+from dynamo_ray.redis.commands.scripts import ScriptCache
 from dynamo_ray.redis.connection import Connection
-from dynamo_ray.redis.cursors import Cursors
-from dynamo_ray.redis.key_count import KeyCount
+from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.plain_gets import PlainGets
-from dynamo_ray.redis.scripts import ScriptCache
 from dynamo_ray.redis.store import Ask, Store
 
 MAX_CONNECTIONS = 10_000

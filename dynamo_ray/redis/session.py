@@ -7,18 +7,18 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dynamo_ray import runtime
-from dynamo_ray.core.redis.budget import Budget
-from dynamo_ray.core.redis.cell import CommandError, Refusal, size_problem
-from dynamo_ray.core.redis.jobs import Step, Words
-from dynamo_ray.core.redis.own_keys import PROTECTED, is_own
-from dynamo_ray.redis import refusals
-from dynamo_ray.redis.arguments import wrong_arity
-from dynamo_ray.redis.commands import COMMANDS, Command, Role
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands import refusals
+from dynamo_ray.redis.commands.arguments import wrong_arity
+from dynamo_ray.redis.commands.plans import Plan, constant
+from dynamo_ray.redis.commands.table import COMMANDS, Command, Role
+from dynamo_ray.redis.commands.transactions import Transaction, Watch
+from dynamo_ray.redis.logic.budget import Budget
+from dynamo_ray.redis.logic.cell import CommandError, Refusal, size_problem
+from dynamo_ray.redis.logic.jobs import Step, Words
+from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own
 from dynamo_ray.redis.parser import TOO_LARGE
-from dynamo_ray.redis.plans import Plan, constant
 from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.transactions import Transaction, Watch
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.server import RedisServer

@@ -10,19 +10,19 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
-from dynamo_ray import runtime
 from dynamo_ray.core.add_ons.keys import SETS_PREFIX
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
-from dynamo_ray.core.redis.budget import Budget, Budgets
-from dynamo_ray.core.redis.cell import Cell, CommandError
-from dynamo_ray.core.redis.failures import NO_MAJORITY, error_text, is_retried
-from dynamo_ray.core.redis.jobs import ClusterError, InternalError, Job, Step, Words
-from dynamo_ray.core.redis.lanes import Request
-from dynamo_ray.core.redis.own_keys import is_own, may_be_own
-from dynamo_ray.core.redis.scheduler import Scheduler
 from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic.batch_queues import Request
+from dynamo_ray.redis.logic.budget import Budget, Budgets
+from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text, is_retried
+from dynamo_ray.redis.logic.jobs import ClusterError, InternalError, Job, Step, Words
+from dynamo_ray.redis.logic.own_keys import is_own, may_be_own
+from dynamo_ray.redis.logic.scheduler import Scheduler
 from dynamo_ray.redis.replies import Reply
 
 Ask = Callable[[Any, float, Callable[[Any], None]], None]

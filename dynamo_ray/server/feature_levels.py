@@ -21,7 +21,7 @@ from dynamo_ray.server.member import Member
 from dynamo_ray.wire.errors import Failure
 
 if TYPE_CHECKING:
-    from dynamo_ray.server.node import NodeServer
+    from dynamo_ray.server.node.server import NodeServer
 
 STATUS_TIMEOUT_S = 2.0
 

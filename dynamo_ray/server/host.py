@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 
 from dynamo_ray.core.settings import UNITS
-from dynamo_ray.machine import PAGE, cgroup_files, memory
+from dynamo_ray.process.memory import PAGE, cgroup_files, memory
 
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dynamo_ray import native, runtime
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray import native
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Ring, partition_of
@@ -38,6 +38,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.core.release import VERSION
+from dynamo_ray.process import runtime
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice

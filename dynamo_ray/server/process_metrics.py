@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.release import VERSION
-from dynamo_ray.machine import PAGE
 from dynamo_ray.native import module
+from dynamo_ray.process.memory import PAGE
 
 
 class ProcessMetrics:

@@ -9,7 +9,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_ray.ray_internals import TOKENS, has, uses_token
+from dynamo_ray.ray_compat.ray_internals import TOKENS, has, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
@@ -17,22 +17,22 @@ from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.settings import Durability
-from dynamo_ray.server.coordinator import CoordinatorServer
-from dynamo_ray.server.embedded import EmbeddedChannel
-from dynamo_ray.server.housekeeping import Housekeeping
-from dynamo_ray.sim.history import History, RunConfig, Write
+from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
+from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.server.node.housekeeping import Housekeeping
+from dynamo_ray.sim.checkers.history import History, RunConfig, Write
+from dynamo_ray.sim.checkers.instruments import installed
+from dynamo_ray.sim.checkers.witness import DURABLE_KINDS
+from dynamo_ray.sim.faults.operator import Operator
+from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import CoordinatorHost, Host, NodeHost
-from dynamo_ray.sim.instruments import installed
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame, mints_in
-from dynamo_ray.sim.operator import Operator
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.upgrading import RollingUpgrade
-from dynamo_ray.sim.witness import DURABLE_KINDS
-from dynamo_ray.virtual.computers import Computer
-from dynamo_ray.virtual.network import DEFAULT_LINKS
-from dynamo_ray.virtual.patching import simulated
-from dynamo_ray.virtual.times import SECOND
-from dynamo_ray.virtual.world import BOOTED_S, World
+from dynamo_ray.sim.virtual.computers import Computer
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS
+from dynamo_ray.sim.virtual.patching import simulated
+from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.world import BOOTED_S, World
 
 START_S = 30.0
 POLL_S = 0.01

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray import runtime
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
@@ -13,14 +12,15 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
-from dynamo_ray.server.node import NodeServer, open_node
-from dynamo_ray.sim.history import History
+from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
+from dynamo_ray.server.node.server import NodeServer, open_node
+from dynamo_ray.sim.checkers.history import History
+from dynamo_ray.sim.checkers.witness import Witness, without_reaped
 from dynamo_ray.sim.network import REDIS_PORT
-from dynamo_ray.sim.witness import Witness, without_reaped
-from dynamo_ray.virtual.computers import Computer
-from dynamo_ray.virtual.threads import KilledError
-from dynamo_ray.virtual.world import EPOCH_S, Process
+from dynamo_ray.sim.virtual.computers import Computer
+from dynamo_ray.sim.virtual.threads import KilledError
+from dynamo_ray.sim.virtual.world import EPOCH_S, Process
 
 if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import SimCluster

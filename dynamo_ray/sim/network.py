@@ -12,9 +12,9 @@ import msgpack
 from dynamo_ray.core.messages import kinds
 from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessageError, from_fields
 from dynamo_ray.core.messages.messages import Mint
-from dynamo_ray.server.node import _NODE_KINDS
-from dynamo_ray.virtual.network import DEFAULT_LINKS, Address, Network, Stream, Weather
-from dynamo_ray.virtual.world import Process, World
+from dynamo_ray.server.node.server import _NODE_KINDS
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, Network, Stream, Weather
+from dynamo_ray.sim.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
 

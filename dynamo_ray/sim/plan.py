@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from dynamo_ray.core.client.locality import BUSY_RATE
-from dynamo_ray.core.crdt import policy
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
-from dynamo_ray.virtual.network import DEFAULT_LINKS, Weather
-from dynamo_ray.virtual.times import MILLISECOND
-from dynamo_ray.virtual.world import World
+from dynamo_ray.crdt.logic import policy
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Weather
+from dynamo_ray.sim.virtual.times import MILLISECOND
+from dynamo_ray.sim.virtual.world import World
 
 # The fault "crowded" is not listed, because `draw_plan` enables it separately.
 FAULTS = (

@@ -15,11 +15,16 @@ from types import TracebackType
 from typing import Any, Self
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.sim.checkers import Verdict, are_equal, check
-from dynamo_ray.sim.clients import Worker
+from dynamo_ray.crdt.sim.clients import SharedWorkload
+from dynamo_ray.crdt.sim.history import NO_CALLS, SharedCounts, counts_of
+from dynamo_ray.first_seen.sim.clients import FirstSeenWorkload
+from dynamo_ray.redis.sim.clients import RedisWorkload
+from dynamo_ray.sim.checkers.history import OK, History, Read
+from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
+from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.cluster import SimCluster
-from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts, ExactWorkload
-from dynamo_ray.sim.faults import (
+from dynamo_ray.sim.faults.nemesis import Nemesis
+from dynamo_ray.sim.faults.schedule import (
     Fault,
     draw_exact_points,
     draw_outages,
@@ -28,19 +33,14 @@ from dynamo_ray.sim.faults import (
     draw_tape,
     draw_upgrade,
 )
-from dynamo_ray.sim.first_seen import FirstSeenWorkload
-from dynamo_ray.sim.history import OK, History, Read
 from dynamo_ray.sim.ladder import draw_ladder
-from dynamo_ray.sim.nemesis import Nemesis
 from dynamo_ray.sim.plan import Plan, draw_first_seen_plan, draw_plan, draw_shared_plan
-from dynamo_ray.sim.prefix_checks import check_prefixes
-from dynamo_ray.sim.prefixes import PrefixWorkload
-from dynamo_ray.sim.redis_clients import RedisWorkload
-from dynamo_ray.sim.shared import SharedWorkload
-from dynamo_ray.sim.shared_history import NO_CALLS, SharedCounts, counts_of
-from dynamo_ray.sim.workloads import Workload, draw_keys
-from dynamo_ray.virtual.times import SECOND
-from dynamo_ray.virtual.world import World
+from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.sim.workloads.clients import Worker
+from dynamo_ray.sim.workloads.exact import NO_COUNTS, ExactCounts, ExactWorkload
+from dynamo_ray.sim.workloads.ordinary_keys import Workload, draw_keys
+from dynamo_ray.sim.workloads.prefixes import PrefixWorkload
 
 FAULTS_S_MAX = 120.0
 SETTLE_S_MAX = 30.0

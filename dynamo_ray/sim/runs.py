@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from dynamo_ray.sim.following import run_following
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
-from dynamo_ray.sim.waits import run_waiting
+from dynamo_ray.sim.workloads.following import run_following
+from dynamo_ray.sim.workloads.waits import run_waiting
 
 WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     MIXED: run_seed,

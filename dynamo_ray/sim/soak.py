@@ -19,9 +19,9 @@ from functools import reduce
 from traceback import format_exc
 from typing import Any, NamedTuple
 
-from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts
 from dynamo_ray.sim.run import Result
 from dynamo_ray.sim.runs import WORKLOADS, run_workload
+from dynamo_ray.sim.workloads.exact import NO_COUNTS, ExactCounts
 
 RERUN_EVERY = 20
 WORKER_CODE = "from dynamo_ray.sim.soak import work; work()"

@@ -19,7 +19,7 @@ from itertools import pairwise
 from typing import Any
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.reading.listing import ExactRow
+from dynamo_ray.core.scan.listing import ExactRow
 from dynamo_ray.core.versions.version import (
     KIND_AT,
     Kind,
@@ -28,6 +28,7 @@ from dynamo_ray.core.versions.version import (
     decode_strict,
     is_simple,
 )
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.codec import Columns, Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
@@ -36,7 +37,6 @@ from dynamo_ray.storage.errors import (
     NewerFormatError,
     StorageError,
 )
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.snapshot import (
     FileSeal,
     file_name,

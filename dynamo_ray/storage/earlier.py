@@ -9,9 +9,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import replace_file
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
-from dynamo_ray.storage.sealed import replace_file
 from dynamo_ray.storage.voted import FOLDER
 
 EARLIER = "EARLIER"

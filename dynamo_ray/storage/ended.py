@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Any
 
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError, SyncFailedError
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.unsynced import mark_unsynced
 
 ENDED = "ENDED"

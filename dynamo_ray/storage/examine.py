@@ -13,6 +13,7 @@ from dynamo_ray.core.versions.deltas import state_in
 from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expired
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
+from dynamo_ray.storage.checksummed import unseal_bytes
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
 from dynamo_ray.storage.disk import Disk
@@ -28,7 +29,6 @@ from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX
-from dynamo_ray.storage.sealed import unseal_bytes
 from dynamo_ray.storage.snapshot import DIRECTORY
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.unsynced import REACHED, UNSYNCED

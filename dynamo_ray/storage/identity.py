@@ -19,6 +19,7 @@ from typing import Any
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import NODE_ID_BYTES
 from dynamo_ray.core.settings import Durability
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -26,7 +27,6 @@ from dynamo_ray.storage.errors import (
     MissingFileError,
     NewerFormatError,
 )
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 
 PATH = "IDENTITY"
 FORMAT = 2  # format 2 adds `level`; a file without a level is still written as format 1

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import module
+from dynamo_ray.storage.checksummed import replace_file
 from dynamo_ray.storage.codec import Columns, Records, encode_columns, slice_rows
 from dynamo_ray.storage.disk import Disk, FileHandle, RealDisk
 from dynamo_ray.storage.errors import (
@@ -34,7 +35,6 @@ from dynamo_ray.storage.frames import (
     frame,
     segment_header,
 )
-from dynamo_ray.storage.sealed import replace_file
 
 SEGMENT_BYTES_MAX = 64 << 20
 # Frames are kept small, because damage to any part of a payload loses all of its records.

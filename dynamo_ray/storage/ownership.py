@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -26,7 +27,6 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import FRAME_BYTES, LOG_FORMAT, SEGMENT_BYTES, newer_format
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.snapshot import FORMAT as SNAPSHOT_FORMAT
 from dynamo_ray.storage.snapshot import MANIFEST, directory, list_snapshots
 from dynamo_ray.storage.unsynced import REACHED

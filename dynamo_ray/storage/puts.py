@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from dynamo_ray.storage.checksummed import replace_file, seal_bytes, unseal_bytes
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError
-from dynamo_ray.storage.sealed import replace_file, seal_bytes, unseal_bytes
 
 PATH = "PUTS"
 ID_BYTES, ROW_BYTES = 16, 54

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dynamo_ray.storage import quarantine
+from dynamo_ray.storage.checksummed import TEMP_SUFFIX as BESIDE
 from dynamo_ray.storage.codec import Columns, Record, decode_columns, drop_rows, encode_columns
 from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
@@ -30,7 +31,6 @@ from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX
-from dynamo_ray.storage.sealed import TEMP_SUFFIX as BESIDE
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.unsynced import REACHED
 from dynamo_ray.storage.views import PATH as VIEW

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from dynamo_ray.native import module, new_map
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.codec import BINARY, SCHEMA, Columns, Record, checked_hints, columns_of
 from dynamo_ray.storage.disk import Disk, Folder
 from dynamo_ray.storage.errors import (
@@ -32,7 +33,6 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
 )
 from dynamo_ray.storage.frames import StoreId
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 
 FORMAT = 1
 MANIFEST = "MANIFEST"

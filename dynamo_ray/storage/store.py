@@ -21,6 +21,7 @@ from typing import Any
 
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.codec import Record, Records, columns_of
 from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
@@ -39,7 +40,6 @@ from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, LogEnd, LogLoan
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
-from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.snapshot import SnapshotWriter, list_snapshots, remove_others
 from dynamo_ray.storage.unsynced import REACHED, UNSYNCED, mark_unsynced
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import msgpack
 
 from dynamo_ray.core.membership.membership import View, view_from
+from dynamo_ray.storage.checksummed import replace_file, seal_bytes, unseal_bytes
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import StorageError
-from dynamo_ray.storage.sealed import replace_file, seal_bytes, unseal_bytes
 
 PATH = "VIEW"
 BYTES_MAX = 64 * 1024 * 1024

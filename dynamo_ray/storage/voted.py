@@ -8,8 +8,8 @@ registers are gone, the node knows that it has lost votes.
 
 from __future__ import annotations
 
+from dynamo_ray.storage.checksummed import write_sealed
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.sealed import write_sealed
 
 FOLDER = "exact"
 """The subfolder of a node's data directory that holds the store of exact keys."""

@@ -14,7 +14,7 @@ from hashlib import sha256
 from math import inf
 from pathlib import Path
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import CertificateError
 
 RAY = "ray"

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import Any, NamedTuple, Protocol, cast
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import OnFailure, OnReply, PendingCalls
 from dynamo_ray.wire.ciphers import Cipher, PythonCipher
 from dynamo_ray.wire.errors import CallError, Failure, FrameError, FrameFault

@@ -15,8 +15,8 @@ from typing import Any
 
 import uvloop
 
-from dynamo_ray import green
 from dynamo_ray.native import has_poller, module
+from dynamo_ray.process import green
 from dynamo_ray.wire.connections import Connection
 
 OnError = Callable[[Connection | None, BaseException], None]

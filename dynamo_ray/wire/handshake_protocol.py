@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable
 from typing import cast
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.encryption import (
     REJECTED_HINT,

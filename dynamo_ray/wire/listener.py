@@ -17,8 +17,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dynamo_ray import runtime
 from dynamo_ray.core.ordered import OrderedSet
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, ServerTls
 from dynamo_ray.wire.errors import (

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from math import floor
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 
 
 def until_next_tick(interval_s: float) -> float:

@@ -1,7 +1,7 @@
 """Tests of adding, removing and replacing nodes on Ray while clients read and write.
 
 Faults during such changes are tested in tests/server/test_changing.py, in the simulator and in
-tests/chaos/test_changes.py.
+tests/system/chaos/test_changes.py.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from tests.server.load import Load
-from tests.server.loopback import run_for_real
+from tests.support.load import Load
+from tests.support.loopback import run_for_real
 
 pytestmark = pytest.mark.ray
 

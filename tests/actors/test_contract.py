@@ -13,7 +13,7 @@ import ray
 
 import dynamo_ray
 from tests.client.contract import CLAUSES, Awaited, Clause, fresh
-from tests.server.loopback import run_for_real
+from tests.support.loopback import run_for_real
 
 pytestmark = pytest.mark.ray
 
@@ -63,7 +63,9 @@ def test_fork_of_a_task_that_has_not_imported_dynamo_ray_connects_by_name(
         def work() -> None:
             for loaded in [one for one in sys.modules if one.startswith("dynamo_ray")]:
                 del sys.modules[loaded]  # an earlier task may have run in this worker
-            import_module("dynamo_ray.forks")._has_lost_ray_threads = bool  # as without /proc
+            import_module(
+                "dynamo_ray.process.forks"
+            )._has_lost_ray_threads = bool  # as without /proc
             import_module("dynamo_ray").connect(name).put(key, b"forked")
 
         child = multiprocessing.get_context("fork").Process(target=work)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.actors.actor_stub import restartable
 from dynamo_ray.actors.fleet import row_of
-from dynamo_ray.actors.lasting import restartable
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
-from tests.server.elsewhere import found_elsewhere
+from tests.support.elsewhere import found_elsewhere
 
 pytestmark = pytest.mark.ray
 ENDS_S = 5.0

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import briefing, fleet, following, placement, presence
+from dynamo_ray.actors import briefing, fleet, following, placement
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
+from dynamo_ray.actors.ray_cluster import presence
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.directory import StartArguments, check_start, plain_following
 from dynamo_ray.cluster.node_changes import _pick_machine
@@ -24,7 +25,7 @@ from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
-from tests.core.test_following import Model
+from tests.core.membership.test_following import Model
 
 ID = bytes(16)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import fleet, homing, placement, pool, pool_setting
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Member

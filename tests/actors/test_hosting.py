@@ -16,13 +16,13 @@ import pytest
 
 from dynamo_ray.actors import hosting
 from dynamo_ray.actors.hosting import HostedServer
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.node import open_node
+from dynamo_ray.server.node.server import open_node
 
 REQUEST = msgpack.packb((1, STATUS))
 

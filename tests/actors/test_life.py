@@ -1,4 +1,4 @@
-"""Tests of starting, finding, using and stopping clusters on Ray. Faults are in tests/chaos."""
+"""Tests of starting, finding, using and stopping clusters on Ray, without faults."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import pytest
 
 import dynamo_ray
 from tests.client.contract import LIMITS, fresh
-from tests.server.load import Load
-from tests.server.loopback import run_for_real
+from tests.support.load import Load
+from tests.support.loopback import run_for_real
 
 pytestmark = pytest.mark.ray
 
@@ -57,7 +57,7 @@ def is_running(pid: int) -> bool:
 def test_ending_other_ray_keeps_connection_to_this_one(ray_here: str, tmp_path: Path) -> None:
     import ray
 
-    from dynamo_ray.actors import local_ray
+    from dynamo_ray.actors.ray_cluster import local_ray
 
     local_ray.end({"temp_dir": str(tmp_path / "another"), "address": "127.0.0.1:1"})
     assert ray.is_initialized()

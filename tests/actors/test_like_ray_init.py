@@ -14,9 +14,9 @@ import pytest
 import ray
 
 import dynamo_ray
-from dynamo_ray.actors import local_ray, ray_selection
+from dynamo_ray.actors.ray_cluster import local_ray, ray_selection
 from dynamo_ray.core.settings import Durability
-from tests.upgrade.releases import COMMAND
+from tests.system.upgrade.releases import COMMAND
 
 Run = Callable[..., str]
 

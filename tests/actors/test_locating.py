@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import fleet, inquiry
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import address_lookup
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -54,7 +55,7 @@ class Actors:
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
     monkeypatch.setattr(fleet, "ray", fake)
-    monkeypatch.setattr(inquiry, "attach_to_ray_of", lambda *_: None)
+    monkeypatch.setattr(address_lookup, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(fleet, "find", fake.find)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
@@ -80,6 +81,6 @@ def test_lookup_time_is_limited_if_all_members_hang(actors: Actors) -> None:
     actors.hang = {name for names in MEMBERS.values() for name in names}
     began = time.monotonic()
     with pytest.raises(ClusterNotFoundError, match="no cluster 'carts' answers"):
-        inquiry.locate("carts")
+        address_lookup.locate("carts")
     assert len(actors.asked) == 5
     assert 0.4 < time.monotonic() - began < 5 * 0.5

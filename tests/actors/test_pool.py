@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.client import session as sessions
+from dynamo_ray.client.transport import session as sessions
 from tests.client.contract import fresh
-from tests.server.load import Load
-from tests.server.loopback import run_for_real, until
+from tests.support.load import Load
+from tests.support.loopback import run_for_real, until
 
 pytestmark = pytest.mark.ray
 

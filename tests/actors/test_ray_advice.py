@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import dynamo_ray
-from dynamo_ray.ray_internals import TOKENS, has
+from dynamo_ray.ray_compat.ray_internals import TOKENS, has
 from dynamo_ray.server.ray_worker import NO_TOKENS
 
 pytestmark = pytest.mark.ray

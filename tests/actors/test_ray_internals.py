@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from dynamo_ray import BadRequestError, ray_internals
+from dynamo_ray import BadRequestError
 from dynamo_ray.actors import placement
 from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.ray_compat import ray_internals
 
 ROOT = Path(__file__).resolve().parents[2]
 USES = {
@@ -65,7 +66,7 @@ def probe(ray_here):
     @ray.remote(num_cpus=0)
     class Probe:
         def look(self):
-            from dynamo_ray.client.ray_task import current_run
+            from dynamo_ray.first_seen.ray_task import current_run
 
             ray_internals.tell_driver.__wrapped__(ray_internals.task_worker(), "hello", 0.0)
             ray_internals.tell_ancestors_driver.__wrapped__("hello", 20)

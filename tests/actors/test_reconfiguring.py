@@ -8,11 +8,11 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import rolling_restart
-from dynamo_ray.client import session
+from dynamo_ray.client.transport import session
 from dynamo_ray.cluster import reconfiguring, upgrading
 from tests.actors.test_redis_port import until
-from tests.server.load import Load
-from tests.server.loopback import run_for_real
+from tests.support.load import Load
+from tests.support.loopback import run_for_real
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 PHOTO = b"x" * 5_000_000

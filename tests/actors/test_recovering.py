@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 from ray import exceptions
 
-from dynamo_ray import runtime
 from dynamo_ray.actors import fleet, members
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
-from dynamo_ray.server import node
-from dynamo_ray.server.recovery_progress import RecoveryProgress, describe_recovery
+from dynamo_ray.process import runtime
+from dynamo_ray.server.node import server
+from dynamo_ray.server.node.recovery_progress import RecoveryProgress, describe_recovery
 
 UP = {"state": "up"}
 
@@ -122,7 +122,7 @@ def test_recovering_actor_reports_its_progress(
         go_on.wait(5)
         raise OSError("enough")
 
-    monkeypatch.setattr(node, "open_node", open_slowly)
+    monkeypatch.setattr(server, "open_node", open_slowly)
     monkeypatch.setattr(members, "_was_restarted", lambda: False)
     charter = Charter(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(bytes(8), "n1", ""),))
     founding = {

@@ -14,7 +14,8 @@ import pytest
 import redis
 
 import dynamo_ray
-from dynamo_ray.actors import log_filter, redis_setting
+from dynamo_ray.actors.ray_cluster import log_filter
+from dynamo_ray.redis.admin import port_setting
 
 pytestmark = pytest.mark.ray
 
@@ -79,7 +80,7 @@ def test_redis_port_follows_its_setting_through_kills_and_restarts(ray_here, tmp
         assert cluster.set_redis_port("off") == dynamo_ray.RedisStatus() and is_closed(port)
         kill(pids := [one["pid"] for one in coordinators(cluster)])
         until(lambda: len({one["pid"] for one in coordinators(cluster)} - {*pids}) == 2)
-        time.sleep(redis_setting.POLL_S)
+        time.sleep(port_setting.POLL_S)
         assert is_closed(port) and cluster.status().redis.port is None
 
         dynamo_ray.start("cache", redis_port=other, exist_ok=True, **options)

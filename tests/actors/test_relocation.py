@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.actors import relocation
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings

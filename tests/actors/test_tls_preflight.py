@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.actors import installed
+from dynamo_ray.actors import release_check
 from dynamo_ray.actors.tls_preflight import tried
 from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET
-from tests.tls.conftest import HERE, write
+from tests.wire.tls.conftest import HERE, write
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
 def test_certificate_check_in_new_process_reports_problem(
     folder: Path, encrypt: str, host: str, words: str
 ) -> None:
-    result: Any = installed.tried(None, encrypt or str(folder), host, {})
+    result: Any = release_check.tried(None, encrypt or str(folder), host, {})
     assert words in result["problem"]
 
 

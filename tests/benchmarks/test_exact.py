@@ -10,7 +10,7 @@ import pytest
 from benchmarks import exact, workloads
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import ConditionFailedError
-from tests.server.loopback import Loopback, run_for_real
+from tests.support.loopback import Loopback, run_for_real
 
 SPACE = workloads.Keyspace(keys=100)
 

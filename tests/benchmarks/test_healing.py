@@ -13,7 +13,7 @@ from benchmarks.healing import Copies, Healed, brought_to, lacking
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Limits, Settings, Times
-from tests.server.loopback import Loopback, run_for_real
+from tests.support.loopback import Loopback, run_for_real
 
 HEALED = Healed("n5", 1000, 1000, 0.3, 4.0, 5.0, 1000)
 

@@ -13,7 +13,7 @@ from benchmarks.ratios.loads import Turn, take_turn
 from benchmarks.ratios.sections import ASYNCIO, IN_FLIGHT, SECTIONS, Case, Row, cases_of
 from benchmarks.ratios.table import table
 from dynamo_ray.core.settings import Limits, Settings
-from tests.server.loopback import Loopback, run
+from tests.support.loopback import Loopback, run
 
 
 def test_every_call_runs_and_failures_are_counted(tmp_path, monkeypatch):

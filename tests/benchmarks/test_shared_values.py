@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.shared_values import VERBS, Shared, measure, table
 from dynamo_ray.core.settings import Settings
-from tests.server.loopback import Loopback, run
+from tests.support.loopback import Loopback, run
 
 
 def test_all_contestants_run_and_a_removal_that_does_nothing_is_detected(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from benchmarks import upkeep
 from benchmarks.report import Round
 from benchmarks.upkeep import Window
 from dynamo_ray.core.settings import Settings, Times
-from tests.server.loopback import Loopback, run_for_real
+from tests.support.loopback import Loopback, run_for_real
 
 
 def a_window(nodes_us: float, stale: int = 300) -> Window:

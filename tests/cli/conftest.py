@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from cli.main import run
-from dynamo_ray.profiles import Profile, save_profile
-from tests.server.loopback import Threaded
+from dynamo_ray.profiles.files import Profile, save_profile
+from tests.support.loopback import Threaded
 
 ROOT = Path(__file__).resolve().parents[2]
 IN_A_PROCESS = "import sys; sys.path.insert(0, {root!r}); from cli.main import run; run()"

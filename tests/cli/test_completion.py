@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Command, known_as
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 NODES = "n1 n2 n3 n4 n5"
 

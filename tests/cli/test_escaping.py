@@ -12,7 +12,7 @@ import pytest
 import dynamo_ray
 from cli.escaping import escaped, json_text
 from tests.cli.conftest import Command
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 CONTROLS = "\x1b\x07\x7f\x9b\u202e\u2066\u200f"
 TEXT = f"ä{CONTROLS}z"

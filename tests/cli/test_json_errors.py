@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Command
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from typer.main import get_command
 import dynamo_ray
 from cli.main import _application
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from dynamo_ray.profiles import Profile, save_profile
+from dynamo_ray.profiles.files import Profile, save_profile
 from tests.cli.conftest import Command
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 # Parameters that accept an empty string. It counts as omitted (AS_LEFT_OUT), means the current
 # folder (HERE), or is passed to the cluster (TAKEN). Scripts for release 0.1 rely on this.

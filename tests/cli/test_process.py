@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 # Runs a command, and lists the slow modules that it imported on the last line of stderr.
 WATCHED = """

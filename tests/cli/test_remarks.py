@@ -7,14 +7,14 @@ from xml.etree import ElementTree
 
 import pytest
 
-from cli import status
+from cli.monitor import status
 from dynamo_ray.admin.following_status import following_status
 from dynamo_ray.admin.status import NodeStatus, Status, status_from
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import Settings
-from tests.core.test_crowding import members_at, ring_of
+from tests.core.membership.test_crowding import members_at, ring_of
 
 
 def node_with(number: int, **options: object) -> NodeStatus:

@@ -76,8 +76,8 @@ def plain_calls():
 def greenlets():
     patch("before import")
     import dynamo_ray
-    from dynamo_ray import green, subprocesses
     from dynamo_ray.cluster.connecting import run_in_thread
+    from dynamo_ray.process import green, subprocesses
     from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
 
     patch("after import")
@@ -149,8 +149,8 @@ def greenlets():
 def forks_without_hooks():
     import threading
 
-    from dynamo_ray import runtime
-    from dynamo_ray.client import rows
+    from dynamo_ray.client import arguments
+    from dynamo_ray.process import runtime
 
     sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: int(os.getpid() != master))
     master = os.getpid()
@@ -166,12 +166,12 @@ def forks_without_hooks():
 
     def child():
         use(client)
-        assert not inherited & {*rows._put_ids}
+        assert not inherited & {*arguments._put_ids}
         assert runtime.rng().getstate()[1][:9] != state
         use(connect())
 
-    rows.put_id(), rows.put_id()
-    inherited, state = {*rows._put_ids}, runtime.rng().getstate()[1][:9]
+    arguments.put_id(), arguments.put_id()
+    inherited, state = {*arguments._put_ids}, runtime.rng().getstate()[1][:9]
     assert in_child(child, fork_without_hooks) == b"done"
     use(client)
     client.close()
@@ -184,7 +184,7 @@ def fork_during_import():
 
     class Slow:
         def find_spec(self, name, *_):
-            if name == "dynamo_ray.client.session":
+            if name == "dynamo_ray.client.transport.session":
                 begun.set()
                 time.sleep(0.3)
 

@@ -15,7 +15,7 @@ import dynamo_ray
 from dynamo_ray import CONCURRENT, BatchError, ConditionFailedError, DecodeError, WrongTypeError
 from tests.client.contract import fresh
 from tests.client.test_contract import ByAsyncClient, ByClient
-from tests.server.loopback import Threaded, run_for_real
+from tests.support.loopback import Threaded, run_for_real
 
 
 @pytest.fixture(scope="module")

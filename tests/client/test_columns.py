@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.client import rows
+from dynamo_ray.client import arguments
 from dynamo_ray.errors import WrongTypeError
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
@@ -77,19 +77,19 @@ def test_recursive_list_is_refused() -> None:
 def test_native_and_python_column_checks_agree(monkeypatch: pytest.MonkeyPatch) -> None:
     columns = [b"key", b"", b"k" * 70], (b"value", None, bytearray(5)), [object()]
     for some in ([], [b"k"], [b"k", "k", b"k", None], {b"k": 1}, {b"k": 1}.values(), (True, 1)):
-        assert rows.types_of(some) == rows._types_of(some) == set(map(type, some))  # type: ignore[arg-type]
+        assert arguments.types_of(some) == arguments._types_of(some) == set(map(type, some))  # type: ignore[arg-type]
     with pytest.raises(TypeError):
-        rows.types_of(5)  # type: ignore[arg-type]
-    sizes = [rows.size_of(some) for some in (columns[:1], columns)]
-    monkeypatch.setattr(rows, "_native", None)
-    assert [rows.size_of(some) for some in (columns[:1], columns)] == sizes == [73, 83]
+        arguments.types_of(5)  # type: ignore[arg-type]
+    sizes = [arguments.size_of(some) for some in (columns[:1], columns)]
+    monkeypatch.setattr(arguments, "_native", None)
+    assert [arguments.size_of(some) for some in (columns[:1], columns)] == sizes == [73, 83]
 
 
 @pytest.mark.parametrize("is_native", [False, pytest.param(True, marks=native)])
 def test_put_ids_are_unique(monkeypatch: pytest.MonkeyPatch, is_native: bool) -> None:
     if not is_native:
-        monkeypatch.setattr(rows, "_native", None)
-    ids = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in rows._new_put_ids(count)]
+        monkeypatch.setattr(arguments, "_native", None)
+    ids = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in arguments._new_put_ids(count)]
     assert len(set(ids)) == len(ids) == 6065 and set(map(len, ids)) == {16}
 
 
@@ -105,25 +105,28 @@ def test_put_ids_differ_after_counter_overflow() -> None:
 @pytest.mark.parametrize("of", [None, pytest.param(module(), marks=native)])
 def test_missing_values_count_as_zero_bytes(monkeypatch: pytest.MonkeyPatch, of: Any) -> None:
     """A get of an absent key returns None as its state."""
-    monkeypatch.setattr(rows, "_native", of)
-    assert rows.size_of(([b"ab", None],)) == 2
-    assert [rows.longest_of(some) for some in ([], [None], (b"a", b"abc", None, b"ab"))] == [
+    monkeypatch.setattr(arguments, "_native", of)
+    assert arguments.size_of(([b"ab", None],)) == 2
+    assert [arguments.longest_of(some) for some in ([], [None], (b"a", b"abc", None, b"ab"))] == [
         0,
         0,
         3,
     ]
-    assert rows.size_of(([b"ab", b"c"], [None, b"defg"], [b"not counted"])) == 7
+    assert arguments.size_of(([b"ab", b"c"], [None, b"defg"], [b"not counted"])) == 7
 
 
 def test_batch_of_text_keys_fails_only_those_that_cannot_be_encoded() -> None:
     keys = ["é", "\ud83d", "\ude00"]  # the halves of a surrogate pair
-    for valid, invalid in (rows.valid_keys(keys), rows.valid_puts(dict.fromkeys(keys, b""))):
-        assert rows.keys_bytes(list(valid)) == ["é".encode()]
+    for valid, invalid in (
+        arguments.valid_keys(keys),
+        arguments.valid_puts(dict.fromkeys(keys, b"")),
+    ):
+        assert arguments.keys_bytes(list(valid)) == ["é".encode()]
         assert list(invalid) == keys[1:]
 
 
 def test_each_context_of_a_batch_goes_with_its_key_and_must_be_bytes() -> None:
     keys, values = ["a", "b", "c"], [b""] * 3
-    assert rows.put_columns(keys, values, {"c": b"3", "a": b""}, None)[2] == [b"", None, b"3"]
+    assert arguments.put_columns(keys, values, {"c": b"3", "a": b""}, None)[2] == [b"", None, b"3"]
     with pytest.raises(WrongTypeError, match="a context must be bytes"):
-        rows.put_columns(keys, values, {"a": b"1", "b": "2"}, None)
+        arguments.put_columns(keys, values, {"a": b"1", "b": "2"}, None)

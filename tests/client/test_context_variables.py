@@ -9,7 +9,7 @@ import weakref
 
 import pytest
 
-from tests.server.loopback import Loopback, run_for_real
+from tests.support.loopback import Loopback, run_for_real
 
 HELD = contextvars.ContextVar("held")
 CALLS = {

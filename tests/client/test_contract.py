@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import connect, connect_async
 from dynamo_ray.core.settings import settings_from
-from dynamo_ray.server.embedded import embedded_channel
+from dynamo_ray.server.coordinator.embedded import embedded_channel
 from tests.client.contract import CLAUSES, LIMITS, Awaited, Clause
-from tests.server.loopback import Threaded
-from tests.server.loopback import run_for_real as run
+from tests.support.loopback import Threaded
+from tests.support.loopback import run_for_real as run
 
 SETTINGS = settings_from({"limits": LIMITS})
 

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray import DynamoError, runtime
+from dynamo_ray import DynamoError
 from dynamo_ray.core.settings import settings_from
-from tests.server.loopback import Loopback, run
+from dynamo_ray.process import runtime
+from tests.support.loopback import Loopback, run
 
 SETTINGS = settings_from({"times": {"suspect_s": 9.0, "timeout_s": 0.5}})
 

@@ -17,9 +17,10 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl, expiry_of
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
-from dynamo_ray.server import coordinator, node
-from tests.server.loopback import Loopback
-from tests.server.loopback import run_for_real as run
+from dynamo_ray.server.coordinator import server
+from dynamo_ray.server.node import server as node
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
 
 HOUR_MS = 3_600_000
 SETTINGS = Settings(partitions=4)
@@ -62,7 +63,7 @@ def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None
     if members == "coordinators":
         monkeypatch.setattr(encoding, "MAX_ENCODED_TTL", TTL_MAX_MS)
         monkeypatch.setattr(encoding, "KEEP_TTL", 0)
-    member = {"nodes": node, "coordinators": coordinator}[members]
+    member = {"nodes": node, "coordinators": server}[members]
     monkeypatch.setattr(member, "FIRST_REVISION", Level.PUBLISHED * REVISIONS)
 
 

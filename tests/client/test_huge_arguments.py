@@ -14,9 +14,9 @@ import pytest
 import dynamo_ray
 from dynamo_ray import BadRequestError, DynamoError, ValueTooLargeError
 from dynamo_ray.client import bounds
-from dynamo_ray.client.crdt import contents
+from dynamo_ray.crdt import contents
 from tests.client.contract import fresh
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 HUGE = 10**5000
 MEMORY = 4000

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.client.arguments import BYTES_PER_REQUEST, KEYS_PER_REQUEST, put_row
 from dynamo_ray.client.async_client import UPDATE_TRIES, AsyncClient
-from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.results import Found
-from dynamo_ray.client.rows import BYTES_PER_REQUEST, KEYS_PER_REQUEST, put_row
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
 from dynamo_ray.core.settings import Limits, Settings

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dynamo_ray.client.exact import amount_bytes, condition_of
+from dynamo_ray.client.arguments import quorum_of, timeout_of, ttl_ms_of
+from dynamo_ray.client.exact.api import amount_bytes, condition_of
 from dynamo_ray.client.ranges import ScanCursor
-from dynamo_ray.client.rows import quorum_of, timeout_of, ttl_ms_of
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 pytestmark = pytest.mark.filterwarnings("error")

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import trustme
 
-from dynamo_ray import forks, subprocesses
+from dynamo_ray.process import forks, subprocesses
 from dynamo_ray.wire import encryption
-from tests.server.loopback import Threaded
-from tests.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
+from tests.support.loopback import Threaded
+from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
 PROGRAMS = Path(__file__).with_name("server_programs.py")
 

@@ -10,7 +10,7 @@ import pytest
 from dynamo_ray.client import update_queue
 from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock, UpdateQueue
 from tests.client.test_many import story
-from tests.server.loopback import Loopback, run
+from tests.support.loopback import Loopback, run
 
 
 def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:

@@ -1,58 +1,118 @@
-"""Tests of the helpers that evaluate members' reports and client latencies."""
+"""Tests of detecting running clusters, and of choosing one when no name is given."""
 
 from __future__ import annotations
 
-from typing import Any
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
 
-from tests.cluster.running import Watched, all_connected, no_hints, p99s
+import pytest
+
+import dynamo_ray
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.cluster import running
+from dynamo_ray.cluster.connecting import connect_args
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.running import has_exited, only_cluster, running_clusters
+from dynamo_ray.profiles.files import Profile, save_profile
+from dynamo_ray.storage.disk import RealDisk
+from tests.cluster.test_directory import identity_of
+
+SAID = StartArguments({}, None, (), ())
 
 
-def report(*suspected: str, hints: bool = False) -> dict[str, Any]:
-    nodes = ["n1", "n2"]
-    connected = [name for name in nodes if name not in suspected]
-    return {"suspected": list(suspected), "connected": connected, "hints": hints}
+@pytest.fixture(autouse=True)
+def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("DYNAMO_RAY_CLUSTER", raising=False)
+    monkeypatch.setattr(running, "is_connected", lambda: False)
+    return tmp_path / "home"
 
 
-def watched(*seen: tuple[float, str, dict[str, Any]]) -> Watched:
-    watch = Watched()
-    watch.seen = list(seen)
-    return watch
+@pytest.fixture
+def open_address() -> Iterator[str]:
+    """The address of a listening socket."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        yield f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_watch_finds_first_time_of_condition() -> None:
-    watch = watched(
-        (1.0, "n1", report()),
-        (2.0, "c1", report("n2")),
-        (5.0, "c1", report()),
-        (6.0, "n1", report("n2")),
+def closed_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        return f"127.0.0.1:{listening.getsockname()[1]}"
+
+
+def test_only_running_cluster_is_default(open_address: str) -> None:
+    """A stale profile, left by a program that exited without `stop`, is ignored."""
+    save_profile(Profile("ended", "", [closed_address()], "drc1.x"))
+    save_profile(Profile("carts", "", [closed_address(), open_address], "drc1.x"))
+    assert running_clusters() == ["carts"] and only_cluster() == "carts"
+    assert connect_args(None, None, None, None, "server", "wire", {}).name == "carts"
+
+
+def test_connect_without_name_lists_several_running_clusters(
+    open_address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("one", "two"):
+        save_profile(Profile(name, "", [open_address], "drc1.x"))
+    with pytest.raises(dynamo_ray.BadRequestError, match=r"several clusters are running .one, "):
+        dynamo_ray.connect()
+    monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "two")
+    assert only_cluster() == "two"
+
+
+def test_connect_without_running_cluster_names_stopped_one(at_home: Path) -> None:
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no cluster is known here"):
+        dynamo_ray.connect()
+    create_or_read(at_home / "data" / "carts", "carts", SAID)
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="with `dynamo-ray start carts`"):
+        dynamo_ray.connect()
+
+
+def test_cluster_counts_as_running_while_node_locks_its_directory(tmp_path: Path) -> None:
+    """A cluster with no reachable member still counts as running while Ray restarts its members."""
+    identity_of(tmp_path / "data", "n1")
+    profile = Profile("carts", "", [closed_address()], "drc1.x", str(tmp_path / "data"))
+    assert has_exited(profile)
+    disk = RealDisk(tmp_path / "data" / "n1")
+    disk.lock("LOCK")
+    assert not has_exited(profile)
+    disk.close()
+    assert has_exited(profile)
+
+
+def test_remote_cluster_is_never_considered_ended() -> None:
+    """An unreachable remote cluster may still run, because its members may have new ports."""
+    assert not has_exited(Profile("far", "", ["192.0.2.1:7400"], "drc1.x"))
+    assert not has_exited(Profile("far", "", [closed_address()], "drc1.x", "", "192.0.2.1:6379"))
+    assert has_exited(
+        Profile("near", "", [closed_address()], "drc1.x", "", "[::ffff:127.0.0.1]:6379")
     )
-    assert watch.first(1.5, all_connected) == 0.0
-    assert watch.first(3.0, all_connected) == 2.0
-    assert watch.first(5.5, all_connected) == 0.0
-    assert watch.first(7.0, all_connected) is None
-    assert (
-        watched((1.0, "n1", report(hints=True)), (4.5, "n1", report())).first(2.0, no_hints) == 2.5
+
+
+def test_cluster_of_connected_ray_is_default(
+    monkeypatch: pytest.MonkeyPatch, open_address: str
+) -> None:
+    from dynamo_ray.actors import fleet
+
+    save_profile(Profile("elsewhere", "", [open_address], "drc1.x"))
+    monkeypatch.setattr(running, "is_connected", lambda: True)
+    monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
+    assert only_cluster() == "carts"
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_kill_node_sends_no_signal_to_a_process_that_is_not_the_node(
+    monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    node, killed = NodeStatus("n1", "up", address="127.0.0.1:7000", pid=4242), []
+    monkeypatch.setattr(running, "is_local", lambda host: is_local)
+    monkeypatch.setattr(
+        running, "command_of", lambda pid: b"vim" if is_local else b"ray::NodeActor"
     )
-
-
-def test_suspicions_are_reported_with_start_and_duration() -> None:
-    watch = watched(
-        (1.0, "c1", report("n1")),
-        (2.0, "c1", report("n1", "n2")),
-        (3.0, "c1", report("n2")),
-        (3.5, "n1", report("n2")),
-        (4.0, "c1", report()),
-        (9.0, "c2", report()),
-    )
-    assert watch.suspicions(0.0) == [
-        (1.0, "c1", "n1", 2.0),
-        (2.0, "c1", "n2", 2.0),
-        (3.5, "n1", "n2", 5.5),
-    ]
-    assert watch.suspicions(1.5) == [(0.5, "c1", "n2", 2.0), (2.0, "n1", "n2", 5.5)]
-
-
-def test_percentiles_cover_only_given_time_span() -> None:
-    took = [[at / 10, at / 1000, 0.001] for at in range(1000)]
-    assert p99s(took) == [990.0, 1.0]
-    assert p99s(took, 0.0, 10.0) == [99.0, 1.0]
+    monkeypatch.setattr(os, "kill", lambda *args: killed.append(args))
+    cluster = SimpleNamespace(name="carts", status=lambda: SimpleNamespace(nodes=[node]))
+    with pytest.raises(dynamo_ray.BadRequestError, match="does not run on this machine"):
+        dynamo_ray.Cluster.kill_node(cluster, "n1")
+    assert killed == []

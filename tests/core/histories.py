@@ -14,11 +14,11 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.replica.lives import DotAllocator
+from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot, writer_id
 from dynamo_ray.core.versions.merge import merge

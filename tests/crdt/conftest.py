@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.crdt import policy
+from dynamo_ray.crdt.logic import policy
 from tests.crdt.model import Copies
 
 

@@ -10,23 +10,23 @@ import types
 from itertools import count
 from typing import NamedTuple
 
-from dynamo_ray.client.crdt import encoding
-from dynamo_ray.client.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-from dynamo_ray.client.crdt.contents import shared_contents
-from dynamo_ray.client.crdt.key import CrdtKey
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.core.crdt.header import fold_notice
-from dynamo_ray.core.crdt.value import Kind
-from dynamo_ray.core.replica.lives import DotAllocator
+from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import INCARNATION_BYTES, NODE_BYTES
 from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.duplicate_puts import mark_in, mark_of, visible_state, with_mark
 from dynamo_ray.core.versions.garbage import idle_writers, without_writers
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import VersionBody, mint, retry_context
-from dynamo_ray.core.versions.repeats import mark_in, mark_of, visible_state, with_mark
+from dynamo_ray.crdt import encoding
+from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.crdt.contents import shared_contents
+from dynamo_ray.crdt.key import CrdtKey
+from dynamo_ray.crdt.logic.header import fold_notice
+from dynamo_ray.crdt.logic.value import Kind
 
 KEY, SEAL = b"key", bytes(CLOCK_AT)
 NODES = range(3)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from dynamo_ray import Client
-from dynamo_ray.core.crdt.header import MAGIC
+from dynamo_ray.crdt.logic.header import MAGIC
 
 UNREADABLE = {
     "newer": MAGIC + b"\x02\x01from a later release",

@@ -15,7 +15,7 @@ from dynamo_ray import (
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import state_of
 from tests.crdt.test_requests import on_cluster, recording
-from tests.server.loopback import rest
+from tests.support.loopback import rest
 
 
 def outcomes(*calls):

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.crdt import entries
-from dynamo_ray.core.crdt.combining import Combination
-from dynamo_ray.core.crdt.entries import Edit
-from dynamo_ray.core.crdt.schedule import Schedule
+from dynamo_ray.crdt.logic import entries
+from dynamo_ray.crdt.logic.combining import Combination
+from dynamo_ray.crdt.logic.entries import Edit
+from dynamo_ray.crdt.logic.schedule import Schedule
 
 ITEMS = st.frozensets(st.integers(0, 3), min_size=1, max_size=2)
 NAMES = st.sampled_from("ab")

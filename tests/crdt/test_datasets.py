@@ -7,13 +7,13 @@ import pytest
 
 from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_contents
 from dynamo_ray.client.bulk_write import WriteOptions
-from dynamo_ray.client.crdt.encoding import decode
 from dynamo_ray.cluster.connecting import Way
 from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
 from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.crdt.encoding import decode
 from tests.crdt.samples import UNREADABLE, unfolded_set
-from tests.server.loopback import Threaded
+from tests.support.loopback import Threaded
 
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
 CART = frozenset({"bread", "milk", "tea"})

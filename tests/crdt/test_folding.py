@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.client.crdt.encoding import decode, encode
-from dynamo_ray.core.crdt import folding, policy
-from dynamo_ray.core.crdt.names import reserved_dot
-from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
 from dynamo_ray.core.versions.context import CLOCK_AT
-from dynamo_ray.core.versions.repeats import mark_of
+from dynamo_ray.core.versions.duplicate_puts import mark_of
+from dynamo_ray.crdt.encoding import decode, encode
+from dynamo_ray.crdt.logic import folding, policy
+from dynamo_ray.crdt.logic.names import reserved_dot
+from dynamo_ray.crdt.logic.value import Kind
 from tests.crdt.model import Call
 
 WRITER, OTHER = b"\x01" * 30, b"\x02" * 30

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from dynamo_ray.client.crdt.contents import shared_contents
-from dynamo_ray.client.crdt.encoding import merged_payload
-from dynamo_ray.core.crdt import policy
+from dynamo_ray.crdt.contents import shared_contents
+from dynamo_ray.crdt.encoding import merged_payload
+from dynamo_ray.crdt.logic import policy
 from tests.crdt.model import Call, Copies
 
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dynamo_ray.core.crdt import folding, policy
 from dynamo_ray.core.versions.version import Kind
+from dynamo_ray.crdt.logic import folding, policy
 from tests.crdt.model import GET, NODES, Call, Copies
 
 STEPS = 90

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError, ValueTooLargeError
-from dynamo_ray.core.crdt.header import header
-from dynamo_ray.core.crdt.value import Kind
+from dynamo_ray.crdt.logic.header import header
+from dynamo_ray.crdt.logic.value import Kind
 from tests.crdt.model import Call
 from tests.crdt.test_requests import on_cluster
 

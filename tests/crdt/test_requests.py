@@ -8,22 +8,17 @@ from functools import wraps
 
 import pytest
 
-from dynamo_ray import (
-    CONCURRENT,
-    OperationTimeoutError,
-    UnavailableError,
-    ValueTooLargeError,
-    runtime,
-)
+from dynamo_ray import CONCURRENT, OperationTimeoutError, UnavailableError, ValueTooLargeError
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.crdt.encoding import decode, encode
 from dynamo_ray.client.results import state_of
-from dynamo_ray.core.crdt import policy
-from dynamo_ray.core.crdt.folding import fold
-from dynamo_ray.core.crdt.header import fold_notice
-from dynamo_ray.core.crdt.value import Kind
 from dynamo_ray.core.settings import settings_from
-from tests.server.loopback import Loopback, run
+from dynamo_ray.crdt.encoding import decode, encode
+from dynamo_ray.crdt.logic import policy
+from dynamo_ray.crdt.logic.folding import fold
+from dynamo_ray.crdt.logic.header import fold_notice
+from dynamo_ray.crdt.logic.value import Kind
+from dynamo_ray.process import runtime
+from tests.support.loopback import Loopback, run
 
 
 def on_cluster(**limits):
@@ -340,7 +335,7 @@ async def test_later_assignment_wins_whatever_the_clocks_say(cluster, client, mo
     user = client.shared_dict("user")
     await user.update(city="Paris")
     with monkeypatch.context() as patch:
-        patch.setattr("dynamo_ray.client.crdt.async_types.runtime", ClockInThePast)
+        patch.setattr("dynamo_ray.crdt.async_types.runtime", ClockInThePast)
         await user.update(city="Oslo")
     assert await user.get("city") == "Oslo"
 

@@ -13,8 +13,8 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import BadRequestError, BatchError, WrongTypeError, shared_contents
-from dynamo_ray.client.crdt import guard
-from tests.server.loopback import Threaded
+from dynamo_ray.crdt import guard
+from tests.support.loopback import Threaded
 
 
 @pytest.fixture(scope="module")

@@ -20,15 +20,16 @@ from dynamo_ray import (
     UnavailableError,
     WrongTypeError,
 )
-from dynamo_ray.client import bounds, first_seen
+from dynamo_ray.client import bounds
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.core.first_seen.keys import SEAL
 from dynamo_ray.core.messages import encoding
-from dynamo_ray.core.messages.claims import ClientClaim
 from dynamo_ray.core.messages.exact import End, ExactDone
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
-from tests.server.loopback import Loopback, run
+from dynamo_ray.first_seen import client as first_seen
+from dynamo_ray.first_seen.logic.keys import SEAL
+from dynamo_ray.first_seen.logic.messages import ClientClaim
+from tests.support.loopback import Loopback, run
 
 
 def on_cluster(tmp_path, scenario, **limits):

@@ -8,11 +8,11 @@ import itertools
 import pytest
 
 from dynamo_ray import BadRequestError
-from dynamo_ray.client import first_seen_storage
-from dynamo_ray.core.first_seen import keys, segments
-from dynamo_ray.core.first_seen.cache import LogCache
-from dynamo_ray.core.first_seen.seals import decode_seal
-from dynamo_ray.core.first_seen.segments import Claim, segment_key
+from dynamo_ray.first_seen import stored_sets
+from dynamo_ray.first_seen.logic import keys, segments
+from dynamo_ray.first_seen.logic.cache import LogCache
+from dynamo_ray.first_seen.logic.checksums import decode_seal
+from dynamo_ray.first_seen.logic.segments import Claim, segment_key
 from tests.first_seen.test_calls import first_seen, on_cluster, stored_keys
 
 KEYS = ["a", "b", "c"]
@@ -155,7 +155,7 @@ def test_rolled_back_set_goes_on_with_a_warning_and_is_protected_again(tmp_path,
         drop_caches(cluster)
         await assert_reported(exact)
 
-    monkeypatch.setattr(first_seen_storage, "VERSION_GAP", 5)
+    monkeypatch.setattr(stored_sets, "VERSION_GAP", 5)
     on_cluster(tmp_path, scenario)
 
 
@@ -174,7 +174,7 @@ def test_interrupted_forgetting_is_no_damage(tmp_path, step):
         allowed, failing = iter([True] * step), (await cluster.connect()).exact
         for name in ("put", "delete", "delete_many"):
             setattr(failing, name, counted(getattr(failing, name)))
-        stored = first_seen_storage.StoredSet(failing, b"default", first_seen.TimeBudget(None))
+        stored = stored_sets.StoredSet(failing, b"default", first_seen.TimeBudget(None))
         with pytest.raises(TimeoutError):
             await stored.forget()
         assert await exact.first_seen(["a"]) == [step >= 2]

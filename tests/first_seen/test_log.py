@@ -8,13 +8,13 @@ from hashlib import blake2b
 
 import pytest
 
-from dynamo_ray.core.first_seen import cache, log, segments
-from dynamo_ray.core.first_seen.claimants import claimant, named_claimant
-from dynamo_ray.core.first_seen.index import RECORD_BYTES, ClaimIndex
-from dynamo_ray.core.first_seen.log import Append, Read, SeenLog
-from dynamo_ray.core.first_seen.segments import Claim
-from dynamo_ray.core.messages.claims import Claimed
 from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.first_seen.logic import cache, log, segments
+from dynamo_ray.first_seen.logic.callers import claimant, named_claimant
+from dynamo_ray.first_seen.logic.index import RECORD_BYTES, ClaimIndex
+from dynamo_ray.first_seen.logic.log import Append, Read, SeenLog
+from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.segments import Claim
 
 LOST = Refused(Code.UNKNOWN)
 

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dynamo_ray import runtime, subprocesses
-from dynamo_ray.client import first_seen, ray_task
-from dynamo_ray.core.first_seen.claimants import takes_over
+from dynamo_ray.first_seen import client, ray_task
+from dynamo_ray.first_seen.logic.callers import takes_over
+from dynamo_ray.process import runtime, subprocesses
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def claimant_in(monkeypatch):
             is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
         )
         monkeypatch.setitem(sys.modules, "ray", ray)
-        return first_seen.prepare_call([], "default", None).claimant
+        return client.prepare_call([], "default", None).claimant
 
     claimant.pushed = []
     with warnings.catch_warnings():
@@ -64,8 +64,8 @@ def test_call_that_cannot_know_says_so_unless_it_has_an_id(claimant_in, where, r
     with pytest.warns(RuntimeWarning, match=reason):
         claimant_in(**where)
     with pytest.warns(RuntimeWarning, match=reason):
-        first_seen.prepare_call([], "default", None)
-    first_seen.prepare_call([], "default", "named")
+        client.prepare_call([], "default", None)
+    client.prepare_call([], "default", "named")
     assert [reason in text for text in claimant_in.pushed] == [True], "the driver is told once"
 
 

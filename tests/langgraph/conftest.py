@@ -5,7 +5,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.langgraph import DynamoRaySaver
 from tests.langgraph.harness import CLUSTER, can_vote, new_prefix, serving
-from tests.server.loopback import Threaded, run, until
+from tests.support.loopback import Threaded, run, until
 
 
 @pytest.fixture(scope="module")

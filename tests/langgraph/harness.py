@@ -12,8 +12,8 @@ from langgraph.graph import START, StateGraph
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.langgraph import DynamoRaySaver
 from dynamo_ray.langgraph.layout import heads_prefix, parse_page
-from dynamo_ray.langgraph.records import large_values
-from tests.server.loopback import Loopback, until
+from dynamo_ray.langgraph.threads.records import large_values
+from tests.support.loopback import Loopback, until
 
 CLUSTER = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=8)}
 # Much cheaper, for tests with thousands of requests that do not depend on replication.

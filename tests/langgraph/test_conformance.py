@@ -6,7 +6,8 @@ import pytest
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 
 import dynamo_ray
-from dynamo_ray.langgraph import DynamoRaySaver, paging
+from dynamo_ray.langgraph import DynamoRaySaver
+from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import new_prefix
 
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from dynamo_ray.langgraph import admission, garbage, paging
+from dynamo_ray.langgraph import admission
 from dynamo_ray.langgraph.admission import NULL_TASK, Refusal, Write, position_of, refusal
 from dynamo_ray.langgraph.layout import ThreadKeys, parse_page
-from dynamo_ray.langgraph.records import (
+from dynamo_ray.langgraph.threads import garbage, paging
+from dynamo_ray.langgraph.threads.records import (
     CheckpointEntry,
     Head,
     Large,

@@ -15,7 +15,8 @@ from uuid import UUID
 import pytest
 from langgraph.types import Command, interrupt
 
-from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError, records
+from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
+from dynamo_ray.langgraph.threads import records
 from tests.langgraph.harness import chain, checkpoint_of, delta_log, new_prefix, on
 
 SAMPLE = Path(__file__).parents[1] / "stored" / "langgraph" / "format1.json"

@@ -6,7 +6,8 @@ from contextlib import suppress
 import pytest
 
 from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
-from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError, layout, paging, thread
+from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError, layout
+from dynamo_ray.langgraph.threads import paging, thread
 from tests.langgraph.harness import (
     CLUSTER,
     checkpoint_of,
@@ -20,7 +21,7 @@ from tests.langgraph.harness import (
     stored_keys,
     twin,
 )
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 WRITING = {"put", "delete", "put_many", "delete_many"}
 TEMPLATE = {}  # the keys of `prepared` without their prefix; copying them is quicker

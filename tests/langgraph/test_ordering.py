@@ -6,7 +6,7 @@ import random
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 
-from dynamo_ray.langgraph import paging
+from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import (
     chain,
     checkpoint_of,

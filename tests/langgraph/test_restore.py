@@ -6,9 +6,9 @@ import pytest
 
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
+from tests.admin.test_overwrite import Site
 from tests.langgraph.harness import contents, leftovers, serving, step, stored_keys
-from tests.server.loopback import run
-from tests.server.test_overwrite import Site
+from tests.support.loopback import run
 
 
 async def grow(saver, thread_id, steps):

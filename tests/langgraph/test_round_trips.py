@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from dynamo_ray.langgraph import UnreadableDataError, page_listing
+from dynamo_ray.langgraph import UnreadableDataError
+from dynamo_ray.langgraph.threads import page_listing
 from tests.langgraph.harness import (
     Log,
     chain,

@@ -21,7 +21,8 @@ from langgraph.types import Command, Send, interrupt
 
 import dynamo_ray
 from dynamo_ray import BadRequestError
-from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError, paging
+from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
+from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import (
     DURABILITIES,
     Log,

@@ -20,7 +20,7 @@ from dynamo_ray.core.settings import Limits
 from dynamo_ray.langgraph import DynamoRayStore, UnreadableDataError, layout
 from dynamo_ray.langgraph.matching import matches_filter
 from tests.langgraph.harness import ONE_NODE, intercept, record_requests, serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 NAMESPACES = [("a",), ("a", "b"), ("a", "b", "c"), ("a/b",), ("ab",), ("a", "!x"), ("ü%2F", "b")]
 NAMESPACES += [("a", "l" * 990), ("a", "l" * 2000, "b"), ("a", "l" * 2000, "c"), ("\ud800" * 400,)]

@@ -10,12 +10,8 @@ from langgraph.types import Command, interrupt
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.langgraph import (
-    ThreadBusyError,
-    ThreadMovedOnError,
-    TurnLostError,
-    paging,
-)
+from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError, TurnLostError
+from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import (
     chain,
     checkpoint_of,
@@ -235,7 +231,7 @@ def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is
 
 
 def test_turn_is_kept_while_members_lack_renewals(in_virtual_time, monkeypatch):
-    monkeypatch.setattr("dynamo_ray.server.node.FIRST_REVISION", Level.REDIS * REVISIONS)
+    monkeypatch.setattr("dynamo_ray.server.node.server.FIRST_REVISION", Level.REDIS * REVISIONS)
 
     async def scenario(saver):
         async with saver.turn("t", ttl_s=1) as turn:

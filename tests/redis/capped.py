@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.redis.harness import serving
-from tests.server.loopback import run_for_real
+from tests.support.loopback import run_for_real
 
 
 async def serve() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.redis.parser import split_words
-from tests.server.loopback import HOST, Loopback, until
+from tests.support.loopback import HOST, Loopback, until
 
 
 class Error(str):

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.core.redis import budget
-from dynamo_ray.redis import lua_workers, store
-from dynamo_ray.redis.lua_messages import End
+from dynamo_ray.redis import store
+from dynamo_ray.redis.logic import budget
+from dynamo_ray.redis.lua import workers
+from dynamo_ray.redis.lua.messages import End
 from tests.redis.harness import Error, RedisClient, request, serving
-from tests.server.loopback import HOST, run
+from tests.support.loopback import HOST, run
 
 MIB = 2**20
 MAX_GROWTH_BYTES, MAX_CPU_S, MAX_BLOCKED_S = 800 * MIB, 10, 3
@@ -252,7 +253,7 @@ def test_round_trips_to_scripts_do_not_use_up_a_transaction(tmp_path, monkeypatc
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
-            monkeypatch.setattr(lua_workers, "ask", lambda *_: done)
+            monkeypatch.setattr(workers, "ask", lambda *_: done)
             for number, is_allowed in [(300, True), (600, keys > 1)]:
                 lines = [f"EVAL_RO 'return 1' 1 k{n % (2 * keys - 1)}" for n in range(number)]
                 *_, reply = await redis.pipeline("MULTI", *lines, "EXEC")

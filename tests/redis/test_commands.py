@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.redis import store
-from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.commands.refusals import REASONS, WRONG_DATABASE
+from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.plain_gets import MAX_GETS, keys_of_gets
-from dynamo_ray.redis.refusals import REASONS, WRONG_DATABASE
 from tests.redis.harness import Error, request, serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 ROOT = Path(__file__).parents[2]
 _TEXT = Path(__file__).with_name("commands.txt").read_text("utf-8")

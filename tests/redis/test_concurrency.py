@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from dynamo_ray import runtime
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import last_write_ms
+from dynamo_ray.process import runtime
 from tests.redis.harness import Error, serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 ADD_ONE = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)"
 

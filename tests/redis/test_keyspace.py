@@ -8,11 +8,12 @@ from itertools import cycle
 import pytest
 
 from dynamo_ray.core.exact.acceptor import Estimate
-from dynamo_ray.core.redis import budget
-from dynamo_ray.redis import cursors, keyspace, store
-from dynamo_ray.redis.patterns import Pattern
+from dynamo_ray.redis import store
+from dynamo_ray.redis.commands import cursors, keyspace
+from dynamo_ray.redis.commands.patterns import Pattern
+from dynamo_ray.redis.logic import budget
 from tests.redis.harness import serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 KEYS = [b"user:%03d" % n for n in range(300)]
 

@@ -14,10 +14,10 @@ import pytest
 
 from dynamo_ray.redis import connection as connections
 from dynamo_ray.redis import server as servers
-from dynamo_ray.redis.plans import Plan
+from dynamo_ray.redis.commands.plans import Plan
 from dynamo_ray.redis.session import Session
 from tests.redis.harness import request, serving
-from tests.server.loopback import in_both_ways, run, run_for_real, until
+from tests.support.loopback import in_both_ways, run, run_for_real, until
 
 KIB, MIB = 1024, 1024 * 1024
 VALUE = b"v" * 10_000

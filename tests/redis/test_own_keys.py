@@ -10,12 +10,12 @@ from langgraph.checkpoint.base import empty_checkpoint
 
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
 from dynamo_ray.langgraph.layout import ThreadKeys
-from dynamo_ray.langgraph.records import Head, encode_head
-from dynamo_ray.langgraph.thread import random_name
+from dynamo_ray.langgraph.threads.records import Head, encode_head
+from dynamo_ray.langgraph.threads.thread import random_name
 from dynamo_ray.redis import store
-from dynamo_ray.redis.commands import COMMANDS
+from dynamo_ray.redis.commands.table import COMMANDS
 from tests.redis.harness import Error, serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 WRITES = """\
 SET K v; SET K v XX; SETEX K 9 v; PSETEX K 9 v; GETSET K v; GETDEL K; GETEX K EX 9; DELEX K IFNE v;

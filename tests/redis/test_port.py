@@ -9,9 +9,9 @@ import pytest
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.server.member import Member
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node.server import NodeServer
 from tests.redis.harness import RedisCluster, free_port, request, serving
-from tests.server.loopback import in_both_ways, run, until
+from tests.support.loopback import in_both_ways, run, until
 
 LOST = (asyncio.IncompleteReadError, ConnectionError)
 

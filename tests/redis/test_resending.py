@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from dynamo_ray import runtime
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
-from dynamo_ray.core.redis import failures
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic import failures
 from dynamo_ray.redis.server import ERROR_CODES
 from tests.redis.harness import Error, request, serving
-from tests.server.loopback import run
+from tests.support.loopback import run
 
 # The codes after which go-redis, redis-py or StackExchange.Redis may resend by themselves.
 RESENT = set("ASK BUSY CLUSTERDOWN LOADING MASTERDOWN MISCONF MOVED NOREPLICAS READONLY".split())

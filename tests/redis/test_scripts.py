@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.core.redis.budget import Budget, Budgets
-from dynamo_ray.core.redis.cell import Cell, CommandError
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.redis import lua, lua_workers, scripts
-from dynamo_ray.redis.lua_messages import NO_MEMORY_EXIT
-from dynamo_ray.redis.scripts import ScriptCache
+from dynamo_ray.redis.commands import scripts
+from dynamo_ray.redis.commands.scripts import ScriptCache
+from dynamo_ray.redis.logic.budget import Budget, Budgets
+from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.lua import runner, workers
+from dynamo_ray.redis.lua.messages import NO_MEMORY_EXIT
 
 
 def new_budget():
@@ -27,8 +28,8 @@ def new_budget():
 @pytest.fixture
 def evaluate():
     def evaluate(source, cell=None, budget=None):
-        script = lua.Script(source.encode(), True)
-        return lua.run(script, [b"k"], [], cell, Limits(), budget or new_budget())
+        script = runner.Script(source.encode(), True)
+        return runner.run(script, [b"k"], [], cell, Limits(), budget or new_budget())
 
     return evaluate
 
@@ -60,7 +61,7 @@ ENDLESS = [
 def test_script_over_its_limits_is_stopped_without_effect(evaluate, source):
     cell = Cell(b"k", Limits(), 1000, b"old", 1)
     reply = evaluate(f"redis.call('set', KEYS[1], 'new') {source}", cell)
-    assert str(reply) == lua.STOPPED + lua.NO_EFFECT
+    assert str(reply) == runner.STOPPED + runner.NO_EFFECT
     assert (cell.value, cell.is_changed) == (b"old", False)
     assert evaluate("return #string.rep('x', 2^20)") == 2**20
 
@@ -90,7 +91,7 @@ def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
     budget = new_budget()
     assert evaluate("return 1", budget=budget) == 1
     for source in ("while true do end", "return 1"):
-        assert str(evaluate(source, budget=budget)).startswith(lua.STOPPED)
+        assert str(evaluate(source, budget=budget)).startswith(runner.STOPPED)
 
 
 def test_garbage_of_earlier_scripts_does_not_count(evaluate):
@@ -120,25 +121,25 @@ def test_json_is_the_same_for_short_and_long_values(evaluate, length):
 @pytest.mark.parametrize("whom", ["worker", "both"])
 def test_script_runs_although_its_process_was_killed_or_paused(evaluate, whom, number):
     assert evaluate("return 1") == 1
-    server = lua_workers._idle[-1]
+    server = workers._idle[-1]
     os.kill(server.worker_pid if whom == "worker" else -server._process.pid, number)
     assert evaluate("return 2") == 2
 
 
 def test_process_that_stays_silent_is_replaced(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
-    os.kill(lua_workers._idle[-1].worker_pid, signal.SIGSTOP)
+    os.kill(workers._idle[-1].worker_pid, signal.SIGSTOP)
     with monkeypatch.context() as patch:
-        patch.setattr(lua_workers, "MAX_SILENCES", 1)
+        patch.setattr(workers, "MAX_SILENCES", 1)
         assert "did not answer" in (reply := str(evaluate("return 2")))
-    assert reply.endswith(lua.NO_EFFECT)
+    assert reply.endswith(runner.NO_EFFECT)
     assert evaluate("return 3") == 3
 
 
 def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
     assert evaluate("return 1") == 1
-    server = lua_workers._idle[-1]
-    monkeypatch.setattr(lua, "MAX_SCRIPT_S", 30)
+    server = workers._idle[-1]
+    monkeypatch.setattr(runner, "MAX_SCRIPT_S", 30)
     monkeypatch.setattr(server, "_signal", lambda _: os.kill(server.worker_pid, signal.SIGKILL))
     cell = Cell(b"k", Limits(), 1000, b"old", 1)
     reply = str(evaluate("redis.call('del', KEYS[1]) while true do end", cell))
@@ -147,30 +148,32 @@ def test_killed_script_is_not_blamed_on_a_limit(evaluate, monkeypatch, caplog):
 
 def test_scripts_stay_with_their_release_when_another_is_installed(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
-    monkeypatch.setattr(lua_workers, "installed_code", lambda: "another")
-    assert str(evaluate("return ('x'):rep(2^20):match(('x?'):rep(2^20))")).startswith(lua.STOPPED)
+    monkeypatch.setattr(workers, "installed_code", lambda: "another")
+    assert str(evaluate("return ('x'):rep(2^20):match(('x?'):rep(2^20))")).startswith(
+        runner.STOPPED
+    )
     assert evaluate("return 2") == 2
-    lua_workers.close_processes()
+    workers.close_processes()
     assert "run `dynamo-ray upgrade`" in str(evaluate("return 3"))
 
 
 def test_installed_backport_does_not_hide_the_standard_library(evaluate, tmp_path, monkeypatch):
     (tmp_path / "enum.py").write_text("raise ImportError('this is enum34')")
-    monkeypatch.setattr(lua_workers, "_PACKAGES", str(tmp_path))
-    monkeypatch.syspath_prepend(Path(lua.__file__).parents[2])
-    lua_workers.close_processes()
+    monkeypatch.setattr(workers, "_PACKAGES", str(tmp_path))
+    monkeypatch.syspath_prepend(Path(runner.__file__).parents[2])
+    workers.close_processes()
     assert evaluate("return 1") == 1
 
 
 def test_import_path_may_hold_path_objects(evaluate, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])
-    lua_workers.close_processes()
+    workers.close_processes()
     assert evaluate("return 1") == 1
 
 
 def test_processes_end_with_their_connections(evaluate):
     evaluate("return 1")
-    server = lua_workers._idle.pop()
+    server = workers._idle.pop()
     server._control.socket.close()
     server._worker.socket.close()
     assert server._process.wait(60) == 0
@@ -189,7 +192,7 @@ def test_memory_is_limited_by_counting_alone():
     """As on macOS, which does not enforce RLIMIT_AS. The timer is off too."""
     program = """if True:
         import os, sys
-        from dynamo_ray.redis.lua_interpreter import Interpreter
+        from dynamo_ray.redis.lua.interpreter import Interpreter
         interpreter = Interpreter()
         for source in sys.argv[1:]:
             if not (worker := os.fork()):

@@ -12,11 +12,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from dynamo_ray.redis import listener as listeners
-from dynamo_ray.server.redis_port import NEEDS_CERTIFICATES
+from dynamo_ray.redis.port import NEEDS_CERTIFICATES
 from dynamo_ray.wire import encryption
 from tests.redis.harness import free_port, serving
-from tests.server.loopback import HOST, Loopback, run_for_real, until
-from tests.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
+from tests.support.loopback import HOST, Loopback, run_for_real, until
+from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
 
 @pytest.fixture

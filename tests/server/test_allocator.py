@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs
 # several large buffers are filled and freed.
 PROGRAM = """
 import contextlib, ctypes, resource, sys
-import dynamo_ray, dynamo_ray.server.embedded
+import dynamo_ray, dynamo_ray.server.coordinator.embedded
 if sys.argv[1] == "member":
     from dynamo_ray.actors.members import MemberActor
     with contextlib.suppress(KeyError):  # it has no cluster to join

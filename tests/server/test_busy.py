@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.messages import Code, Mint, Refused, Reply
 from dynamo_ray.core.settings import MIB, settings_from
 from dynamo_ray.errors import BatchError, OperationTimeoutError, OverloadedError
 from dynamo_ray.native import ENVIRONMENT
-from tests.server.loopback import Loopback, run
+from tests.support.loopback import Loopback, run
 
 
 async def refused(call: Callable[[], Awaitable[Any]]) -> OverloadedError:

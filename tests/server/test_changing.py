@@ -13,16 +13,16 @@ from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.messages.upkeep import Offer, Seal, Sealed
+from dynamo_ray.core.messages.repair import Offer, Seal, Sealed
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.receive import Grant
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms
-from dynamo_ray.server.node import NodeServer, open_node
-from dynamo_ray.server.node_storage import NodeStorage
-from tests.server.load import Load
-from tests.server.loopback import HOST, Loopback, run, until
+from dynamo_ray.server.node.server import NodeServer, open_node
+from dynamo_ray.server.node.storage import NodeStorage
+from tests.support.load import Load
+from tests.support.loopback import HOST, Loopback, run, until
 
 # Long timeouts, so that a slow node on a busy machine is not suspected and requests do not fail.
 SETTINGS = Settings(partitions=32, times=Times(repair_s=2.0, suspect_s=2.0, timeout_s=5.0))

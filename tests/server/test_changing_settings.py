@@ -7,15 +7,15 @@ import asyncio
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.setting_changes import MAX_BYTES, changed, steps
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.errors import ValueTooLargeError
-from dynamo_ray.server.coordinator import MIXED_SETTINGS
-from dynamo_ray.server.embedded import embedded_channel
-from dynamo_ray.server.embedded_restarts import EmbeddedCoordinator
-from tests.server.load import Load
-from tests.server.loopback import Loopback, run, until
+from dynamo_ray.server.coordinator.embedded import embedded_channel
+from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
+from dynamo_ray.server.coordinator.server import MIXED_SETTINGS
+from tests.support.load import Load
+from tests.support.loopback import Loopback, run, until
 
 PHOTO = b"x" * 5_000_000
 

@@ -6,11 +6,11 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import runtime
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
-from tests.server.loopback import Loopback, run, until
-from tests.server.test_coordinator_fast_path import puts
+from dynamo_ray.process import runtime
+from tests.native.test_coordinator_fast_path import puts
+from tests.support.loopback import Loopback, run, until
 
 
 def total(members: Any, family: str, label: str = "") -> int:

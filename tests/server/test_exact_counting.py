@@ -10,8 +10,8 @@ from pathlib import Path
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import OperationTimeoutError, OverloadedError, UnavailableError
-from tests.server.loopback import Loopback, run
 from tests.server.test_changing import SETTINGS, balanced, join
+from tests.support.loopback import Loopback, run
 
 KEYS = [f"n{i}" for i in range(20)]
 WORKERS = 6

@@ -11,8 +11,8 @@ import dynamo_ray
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.settings import Settings, Times
-from tests.client.exact_owner import install, without_quorum_reads
-from tests.server.loopback import Loopback, run, until
+from tests.client.exact.exact_owner import install, without_quorum_reads
+from tests.support.loopback import Loopback, run, until
 
 
 def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_exact_get_in_older_cluster_raises_bad_request(
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             without_quorum_reads(cluster)
-            monkeypatch.setattr("dynamo_ray.server.coordinator.from_fields", older)
+            monkeypatch.setattr("dynamo_ray.server.coordinator.server.from_fields", older)
             with pytest.raises(dynamo_ray.BadRequestError, match="has no exact keys"):
                 await client.exact.get("n")
 

@@ -14,8 +14,8 @@ import pytest
 
 from dynamo_ray.core.settings import Settings, Times, settings_from
 from dynamo_ray.errors import BatchError
-from tests.server.load import Load
-from tests.server.loopback import Loopback, run, until
+from tests.support.load import Load
+from tests.support.loopback import Loopback, run, until
 
 GAP_S = 1.5  # longest pause in all traffic that a dead or hung node may cause
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.versions.merge import merge
-from tests.core.test_repeats import FIRST, SECOND, replaced_by
-from tests.server.loopback import Loopback, run, until
+from tests.core.versions.test_duplicate_puts import FIRST, SECOND, replaced_by
+from tests.support.loopback import Loopback, run, until
 
 REPLACED, DELETED = merge(replaced_by(SECOND), FIRST), merge(replaced_by(SECOND, None), FIRST)
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.status import status
-from dynamo_ray.client import session as sessions
-from dynamo_ray.client.channels import Channels
+from dynamo_ray.client.transport import session as sessions
+from dynamo_ray.client.transport.channels import Channels
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving, with_leave_records
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.native import ENVIRONMENT
-from tests.server.load import Load
-from tests.server.loopback import Loopback, run, until
+from tests.support.load import Load
+from tests.support.loopback import Loopback, run, until
 
 PATIENT = {"suspect_s": 5.0}
 
@@ -225,7 +225,7 @@ def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
 
 
 def test_channel_of_removed_coordinator_closes_after_last_answer(tmp_path: Path) -> None:
-    from tests.core.test_pool import NOW_MS, record
+    from tests.core.membership.test_pool import NOW_MS, record
 
     view = View().with_records([record("c1"), record("c2")])
     channels = Channels({}, FakeChannel, 0)

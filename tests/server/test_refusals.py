@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray import runtime
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
@@ -31,11 +30,12 @@ from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Minted, 
 from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, OverloadedError
+from dynamo_ray.process import runtime
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials, client_credentials, peer_credentials
-from tests.server.loopback import HOST, Loopback, run, run_for_real, until
+from tests.support.loopback import HOST, Loopback, run, run_for_real, until
 
 KEY = b"key"
 

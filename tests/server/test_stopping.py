@@ -12,11 +12,11 @@ import pytest
 
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
-from dynamo_ray.server import node as node_module
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.server.node import server as node_module
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import WriteFailedError
-from tests.server.loopback import Gate, Loopback, run, until
+from tests.support.loopback import Gate, Loopback, run, until
 
 LEVELS = ["memory", "written", "synced"]
 

@@ -12,20 +12,20 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 
-from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.session import Session
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings, Times
-from dynamo_ray.server.coordinator import open_coordinator
-from dynamo_ray.server.embedded import embedded_channel
-from dynamo_ray.server.node import open_node
-from dynamo_ray.virtual.computers import Computer
-from dynamo_ray.virtual.network import Network
-from dynamo_ray.virtual.patching import simulated
-from dynamo_ray.virtual.world import World
+from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.embedded import embedded_channel
+from dynamo_ray.server.coordinator.server import open_coordinator
+from dynamo_ray.server.node.server import open_node
+from dynamo_ray.sim.virtual.computers import Computer
+from dynamo_ray.sim.virtual.network import Network
+from dynamo_ray.sim.virtual.patching import simulated
+from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.options import Options
 from tests.sim.census import Census, census_of

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.reading import ranging
-from dynamo_ray.sim.clients import Worker
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.core.scan import ranging
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
+from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.storage import identity
 
 MS = 1000

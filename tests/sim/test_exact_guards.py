@@ -1,8 +1,8 @@
 """Tests that removing any safeguard of exact keys produces a non-linearizable history.
 
 As in test_guards.py, each test patches a guard out of the production code and injects a few faults
-at the owners of one key. tests/exact/ checks the same rules on the state machines alone. These runs
-add coordinators, logs and client retries.
+at the owners of one key. tests/core/exact/ checks the same rules on the state machines alone. These
+runs add coordinators, logs and client retries.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import pytest
 from dynamo_ray.core.coordination import quorum_read
 from dynamo_ray.core.exact import content
 from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
-from dynamo_ray.core.exact.heirs import VoteRecovery
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import Weather
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed

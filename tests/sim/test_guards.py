@@ -29,7 +29,7 @@ from dynamo_ray.core.messages.messages import (
     Reply,
     Send,
 )
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compared,
     Confirm,
     Copied,
@@ -51,12 +51,12 @@ from dynamo_ray.core.repair import (
     rebuild,
     receive,
     release,
+    replacement,
     rounds,
     sync,
-    takeover,
 )
 from dynamo_ray.core.repair.sync import Comparison
-from dynamo_ray.core.replica import forest, hints, lives, merkle, replica
+from dynamo_ray.core.replica import dot_allocator, forest, hints, merkle, replica
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
@@ -72,9 +72,9 @@ from dynamo_ray.core.versions.version import (
     hide_expired,
     is_expired,
 )
-from dynamo_ray.server import node as servers
-from dynamo_ray.server.node_storage import NodeStorage
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.server.node import server as servers
+from dynamo_ray.server.node.storage import NodeStorage
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import Weather
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
@@ -552,17 +552,17 @@ def same_incarnation(patch: Patch) -> None:
 
 
 def same_life(patch: Patch) -> None:
-    def begin(self: lives.DotAllocator, incarnation: bytes) -> None:
+    def begin(self: dot_allocator.DotAllocator, incarnation: bytes) -> None:
         original(self, incarnation)
         self.last[0] = 0
 
-    def next_dot(self: lives.DotAllocator, key: bytes, held: bytes | None) -> object:
+    def next_dot(self: dot_allocator.DotAllocator, key: bytes, held: bytes | None) -> object:
         self.last[0] = 0
         return dotted(self, key, held)
 
-    original, dotted = lives.DotAllocator.begin, lives.DotAllocator.next_dot
-    patch.setattr(lives.DotAllocator, "begin", begin)
-    patch.setattr(lives.DotAllocator, "next_dot", next_dot)
+    original, dotted = dot_allocator.DotAllocator.begin, dot_allocator.DotAllocator.next_dot
+    patch.setattr(dot_allocator.DotAllocator, "begin", begin)
+    patch.setattr(dot_allocator.DotAllocator, "next_dot", next_dot)
 
 
 def blind_replaces_nothing(patch: Patch) -> None:
@@ -1022,14 +1022,16 @@ def heirs_follow_the_line_before(patch: Patch) -> None:
 
 
 def heirs_open_once_published(patch: Patch) -> None:
-    def on_placement(self: takeover.SlotTakeover, at: Placement, doubted: frozenset[int]) -> None:
+    def on_placement(
+        self: replacement.SlotTakeover, at: Placement, doubted: frozenset[int]
+    ) -> None:
         original(self, at, doubted)
         for slot, owned in list(self.slots.items()):
             if self._is_published(slot, owned):
                 del self.slots[slot]
 
-    original = takeover.SlotTakeover.on_placement
-    patch.setattr(takeover.SlotTakeover, "on_placement", on_placement)
+    original = replacement.SlotTakeover.on_placement
+    patch.setattr(replacement.SlotTakeover, "on_placement", on_placement)
 
 
 def copies_of_removed_nodes_count(patch: Patch) -> None:

@@ -1,7 +1,7 @@
 """Tests that removing any safeguard for mixed releases makes a simulated upgrade fail.
 
-All members start on the first release (sim/releases.py). While requests run, one node is upgraded,
-rolled back, and upgraded again together with all others.
+All members start on the first release (sim/faults/releases.py). While requests run, one node is
+upgraded, rolled back, and upgraded again together with all others.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import pytest
 from dynamo_ray.core.membership.levels import Level, Levels
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.server.feature_levels import NodeFeatureNegotiation
-from dynamo_ray.server.node import NodeServer
-from dynamo_ray.server.node_storage import NodeStorage
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.server.node.server import NodeServer
+from dynamo_ray.server.node.storage import NodeStorage
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 

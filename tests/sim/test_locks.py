@@ -5,11 +5,12 @@ from collections import Counter
 
 import pytest
 
-from dynamo_ray import DynamoError, LockLostError, runtime
-from dynamo_ray.sim.clients import Worker
+from dynamo_ray import DynamoError, LockLostError
+from dynamo_ray.process import runtime
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.virtual.world import World
+from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.sim.workloads.clients import Worker
 
 TTL_S = 1.0
 

@@ -12,8 +12,8 @@ import pytest
 from dynamo_ray.core.exact import proposer
 from dynamo_ray.core.node import trend
 from dynamo_ray.core.repair.reap import Reaper
-from dynamo_ray.core.replica.remembered import RecentPuts
-from dynamo_ray.server.coordinator import CoordinatorServer
+from dynamo_ray.core.replica.recent_put_ids import RecentPuts
+from dynamo_ray.server.coordinator.server import CoordinatorServer
 from tests.sim.long_use import COORDINATORS, LIVE_KEYS, NODES, Day, Routine, live_through
 
 WEEK = Routine(days=7, day_s=86_400, rounds=600, misses=5_000, tick_s=10.0)

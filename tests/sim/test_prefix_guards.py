@@ -15,9 +15,9 @@ import pytest
 from dynamo_ray.core.messages import epochs
 from dynamo_ray.core.messages.ranges import Range, has_value
 from dynamo_ray.core.node import node, ranges
-from dynamo_ray.core.reading import ranging
-from dynamo_ray.core.reading.ranging import PrefixListing
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.core.scan import ranging
+from dynamo_ray.core.scan.ranging import PrefixListing
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 

@@ -7,12 +7,12 @@ and overwrites at b.
 from __future__ import annotations
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
+from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
-from dynamo_ray.core.versions.repeats import mark_of, with_mark
 from dynamo_ray.core.versions.version import Kind, clock_of
-from dynamo_ray.sim.checkers import SPREAD_US, Oracle, nothing_reappears
-from dynamo_ray.sim.history import OK, History, Read, RunConfig, Write
+from dynamo_ray.sim.checkers.history import OK, History, Read, RunConfig, Write
+from dynamo_ray.sim.checkers.ordinary_keys import SPREAD_US, Oracle, nothing_reappears
 
 KEY = b"key"
 PUT, OVERWRITE, OTHER = (bytes([number]) * 16 for number in (1, 2, 3))

@@ -10,7 +10,7 @@ from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Merge, Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.sim.faults import Fault
+from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import Weather
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed

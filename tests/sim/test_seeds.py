@@ -21,14 +21,14 @@ from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.version import siblings
 from dynamo_ray.native import module
 from dynamo_ray.sim import soak as soaking
-from dynamo_ray.sim.checkers import Verdict
-from dynamo_ray.sim.clients import Worker
-from dynamo_ray.sim.faults import Fault, draw_tape
+from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.checkers.witness import Witness
+from dynamo_ray.sim.faults.schedule import Fault, draw_tape
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.sim.runs import WORKLOADS
 from dynamo_ray.sim.soak import soak
-from dynamo_ray.sim.witness import Witness
+from dynamo_ray.sim.workloads.clients import Worker
 
 
 @pytest.mark.timeout(0)

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray import runtime
 from dynamo_ray.core.coordination.staleness import (
     Observation,
     ProbeCall,
@@ -21,11 +20,12 @@ from dynamo_ray.core.coordination.staleness import (
 )
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Merge
-from dynamo_ray.server.node import NodeServer
+from dynamo_ray.process import runtime
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.virtual.network import Weather
-from dynamo_ray.virtual.world import World
+from dynamo_ray.sim.virtual.network import Weather
+from dynamo_ray.sim.virtual.world import World
 
 LATE_MS = 30.0
 KEYS = 20

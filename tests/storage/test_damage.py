@@ -14,7 +14,7 @@ from functools import lru_cache
 import pytest
 
 from dynamo_ray.core.versions.version import Kind
-from dynamo_ray.storage import sealed, snapshot
+from dynamo_ray.storage import checksummed, snapshot
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.damage import NODE, PARTITIONS
 from dynamo_ray.storage.dry_run import DryRunDisk
@@ -65,7 +65,7 @@ def closed_disk(after: list[list[Record]]) -> MemoryDisk:
 @pytest.fixture(autouse=True)
 def cache_parsed_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cache the parsing of files, because only one file differs from case to case."""
-    monkeypatch.setattr(sealed, "unseal", lru_cache(maxsize=64)(sealed.unseal))
+    monkeypatch.setattr(checksummed, "unseal", lru_cache(maxsize=64)(checksummed.unseal))
     monkeypatch.setattr(snapshot, "read_arrow", lru_cache(maxsize=64)(snapshot.read_arrow))
 
 

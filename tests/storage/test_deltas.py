@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Code, Mint, Minted, Persist, Reply
-from dynamo_ray.core.replica.remembered import RecentPuts
+from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import DELTA_THRESHOLD, Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.mint import CONCURRENT

@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 
+from dynamo_ray.sim.virtual.disk import SimulatedDisk
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import Disk, FileHandle, RealDisk
 from dynamo_ray.storage.errors import (
@@ -23,7 +24,6 @@ from dynamo_ray.storage.errors import (
     UnsafePathError,
     WriteFailedError,
 )
-from dynamo_ray.virtual.disk import SimulatedDisk
 from tests.storage.disks import MemoryDisk
 
 MAKERS: dict[str, Callable[[Path], Disk]] = {

@@ -20,6 +20,7 @@ import pytest
 
 from dynamo_ray.storage import recovery
 from dynamo_ray.storage import snapshot as snapshots
+from dynamo_ray.storage.checksummed import seal, unseal
 from dynamo_ray.storage.codec import SCHEMA, Record, columns_of
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
@@ -34,7 +35,6 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.log import segment_path
 from dynamo_ray.storage.repair import repair_store
-from dynamo_ray.storage.sealed import seal, unseal
 from dynamo_ray.storage.snapshot import MANIFEST, directory, file_path, read_arrow, read_manifest
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import seal, unseal, write_sealed
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -27,7 +28,6 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.identity import Identity, next_incarnation
 from dynamo_ray.storage.log import segment_path
-from dynamo_ray.storage.sealed import seal, unseal, write_sealed
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import BYTES_LEFT, NAMES_LEFT, MemoryDisk, Stopped
 from tests.storage.stores import NODE, OTHER, RANDOM8, looked_at, opening, record, started

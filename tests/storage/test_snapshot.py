@@ -11,6 +11,7 @@ import pytest
 
 from dynamo_ray.native import module
 from dynamo_ray.storage import snapshot as snapshots
+from dynamo_ray.storage.checksummed import seal, unseal, write_sealed
 from dynamo_ray.storage.codec import SCHEMA, Columns, Record, columns_of
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
@@ -20,7 +21,6 @@ from dynamo_ray.storage.errors import (
     SnapshotFailedError,
     WriteFailedError,
 )
-from dynamo_ray.storage.sealed import seal, unseal, write_sealed
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
     directory,

@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.sim.virtual.disk import SimulatedDisk
 from dynamo_ray.storage.codec import Record, columns_of, encode
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.earlier import is_legacy, mark_legacy
@@ -26,7 +27,6 @@ from dynamo_ray.storage.errors import AppendFailedError, WriteFailedError
 from dynamo_ray.storage.frames import SEGMENT_BYTES, frame
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
-from dynamo_ray.virtual.disk import SimulatedDisk
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import (
     OWNER,

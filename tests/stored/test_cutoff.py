@@ -10,9 +10,9 @@ import shutil
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from tests.server.loopback import Loopback
-from tests.server.loopback import run_for_real as run
 from tests.stored.test_exact import get_exact_when_available
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
 
 
 def test_key_stays_deleted_although_only_its_old_value_is_stored(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from dynamo_ray import AsyncClient, BatchError, ExactFound, UnavailableError
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from tests.server.loopback import Loopback
-from tests.server.loopback import run_for_real as run
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
 
 FIXTURES = Path(__file__).parent / "exact"
 ORDINARY = {f"key-{i}": b"value %d" % i for i in range(1, 20)}

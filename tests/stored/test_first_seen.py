@@ -20,14 +20,14 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.client import first_seen
-from dynamo_ray.client.exact import AsyncExactKeys
-from dynamo_ray.client.ray_task import Run
+from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.first_seen import client as first_seen
+from dynamo_ray.first_seen.ray_task import Run
 from tests.first_seen.test_calls import on_cluster
-from tests.server.loopback import Loopback
-from tests.server.loopback import run_for_real as run
 from tests.stored.test_exact import get_exact_when_available
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
 
 FIXTURES = Path(__file__).parent / "first_seen"
 KEYS = ["a", "é", b"\xff", 7, -(2**70), "x" * 5000]

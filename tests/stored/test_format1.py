@@ -17,8 +17,8 @@ from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster, create_or_read
 from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fixtures)
-from tests.server.loopback import Loopback, Threaded
-from tests.server.loopback import run_for_real as run
+from tests.support.loopback import Loopback, Threaded
+from tests.support.loopback import run_for_real as run
 
 FIXTURES = Path(__file__).parent / "format1"
 NEW = {f"key-{i}": b"new %d" % i for i in range(1, 10)}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.server.loopback import Loopback, run
-from tests.server.test_backup import SMALL, restored
+from tests.admin.test_backup import SMALL, restored
+from tests.support.loopback import Loopback, run
 
 FIXTURES = Path(__file__).parent / "no_exact"
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.core.exact.owner import ExactOwner
 from tests.redis.harness import Error, RedisCluster
-from tests.server.loopback import run_for_real as run
+from tests.support.loopback import run_for_real as run
 
 
 def test_punctual_lifetimes_continue_while_the_cluster_is_stopped(

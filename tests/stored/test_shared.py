@@ -14,8 +14,8 @@ from pathlib import Path
 
 from dynamo_ray import AsyncClient, shared_contents
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from tests.server.loopback import Loopback
-from tests.server.loopback import run_for_real as run
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
 
 FIXTURES = Path(__file__).parent / "shared"
 SETS = {

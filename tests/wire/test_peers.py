@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure, RefusedError, UnreachableError
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import MAX_SKIPPED_PINGS, Backoff, Peer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray import runtime
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.tick_alignment import until_next_tick
 
 

@@ -1,7 +1,7 @@
 """Recognises the exact keys of the add-ons. Restores and the Redis port both rely on this.
 
-    first_seen   dynamo-ray:first-seen:…                               core/first_seen/keys.py
-    Redis        dynamo-ray:script:SHA1                                redis/scripts.py
+    first_seen   dynamo-ray:first-seen:…                               first_seen/logic/keys.py
+    Redis        dynamo-ray:script:SHA1                                redis/commands/scripts.py
     datasets     dynamo-ray:columns:PREFIX                             rows/catalog.py
     LangGraph    PREFIX/head/THREAD, PREFIX/turn/THREAD[/RUN],         langgraph/layout.py
                  PREFIX/data/THREAD/AREA/…, PREFIX/item/…/!NAME,
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from dynamo_ray.core.first_seen.keys import ID_PREFIX, LOG_PREFIX, PREFIX
+from dynamo_ray.first_seen.logic.keys import ID_PREFIX, LOG_PREFIX, PREFIX
 
 SETS_PREFIX = PREFIX
 SCRIPTS_PREFIX = b"dynamo-ray:script:"

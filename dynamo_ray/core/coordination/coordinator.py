@@ -19,6 +19,7 @@ from dynamo_ray.core.coordination.fairness import (
     SMALL_WEIGHT,
     QueuedRequest,
 )
+from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, LeaseTotals
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
@@ -33,7 +34,6 @@ from dynamo_ray.core.coordination.requests import (
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.coordination.takeover import Allowance, FastPathRequest, LeaseTotals
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import (
     ClientGet,

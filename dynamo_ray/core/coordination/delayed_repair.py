@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.messages import COLUMNS, Merge, with_rows
-from dynamo_ray.core.versions.repeats import has_marks, marked_puts
+from dynamo_ray.core.versions.duplicate_puts import has_marks, marked_puts
 from dynamo_ray.core.versions.version import decode, put_ids_of
 
 RECENT_MS = 100

@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.exact import (
     Operate,
     level_of,
 )
-from dynamo_ray.core.messages.readings import AgreedValue
+from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.settings import Limits
 
 

@@ -16,9 +16,9 @@ from dynamo_ray.core.messages.messages import (
     PutOutcome,
 )
 from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import stored_put_id
-from dynamo_ray.core.versions.repeats import mark_of, with_mark
 
 READ_ONLY_TEXT = "the nodes refuse writes because their disks are full or failing; check the disks"
 OVERLOADED_TEXT = "the storage nodes are overloaded"

@@ -18,11 +18,11 @@ from dynamo_ray.core.coordination.admission import EXPIRED, refusal
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
 from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
+from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest, SentCall, SentCalls
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.steps import TraceRecorder
-from dynamo_ray.core.coordination.takeover import FastPathRequest, SentCall, SentCalls
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.values import value

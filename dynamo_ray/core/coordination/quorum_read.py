@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.messages.exact import FetchedExact
-from dynamo_ray.core.messages.readings import AgreedValue, agreed_value, most_common
+from dynamo_ray.core.messages.read_replies import AgreedValue, agreed_value, most_common
 
 
 class QuorumRead:

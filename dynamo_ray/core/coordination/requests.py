@@ -29,8 +29,8 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
+from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import (
     CLOCK_HEAD,
     EMPTY_CLOCK,

@@ -14,7 +14,7 @@ from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.get import merge_columns
 from dynamo_ray.core.messages.exact import FetchedExact
 from dynamo_ray.core.messages.messages import Code, Fetched, Minted, Refused
-from dynamo_ray.core.messages.readings import has_value
+from dynamo_ray.core.messages.read_replies import has_value
 
 # How long after the answer the trace waits for late replies, stand-ins and read repairs. This is
 # long enough to suspect a node that hangs and to send its copy to a stand-in.

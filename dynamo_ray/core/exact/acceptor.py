@@ -47,7 +47,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, KeyVote, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.core.messages.readings import encode_reading
+from dynamo_ray.core.messages.read_replies import encode_reading
 
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id

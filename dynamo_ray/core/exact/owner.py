@@ -12,14 +12,14 @@ from collections.abc import Iterable
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.exact.heirs import VoteRecovery
+from dynamo_ray.core.exact.gc import ExactSweeper
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
-from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement

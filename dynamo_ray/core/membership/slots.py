@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from dynamo_ray.core.membership.charter import Charter
+from dynamo_ray.core.membership.cluster_config import Charter
 from dynamo_ray.core.membership.membership import LINE, Slot, TransferRequest, View, merge_views
 from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 

@@ -12,7 +12,6 @@ from operator import attrgetter
 from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
-from dynamo_ray.core.messages.claims import Claimed, ClientClaim
 from dynamo_ray.core.messages.exact import (
     LATER_KINDS,
     Ballots,
@@ -54,7 +53,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions, are_valid
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
     Confirm,
@@ -82,6 +81,7 @@ from dynamo_ray.core.messages.watches import (
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
+from dynamo_ray.first_seen.logic.messages import Claimed, ClientClaim
 
 _CLASSES: tuple[Any, ...] = (
     Mint,

@@ -18,7 +18,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import FetchExact, Forget, Operate, Vote
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
-from dynamo_ray.core.messages.upkeep import Confirm, Reap
+from dynamo_ray.core.messages.repair import Confirm, Reap
 from dynamo_ray.core.values import value
 
 ANY_EPOCH = b""

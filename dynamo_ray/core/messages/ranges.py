@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from dynamo_ray.core.values import value
-from dynamo_ray.core.versions.repeats import visible_state
+from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import (
     HEAD,
     KIND_AT,

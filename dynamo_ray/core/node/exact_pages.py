@@ -19,8 +19,8 @@ from dynamo_ray.core.exact.content import ENTRY, HEAD, is_over, is_punctual, lif
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, KeySummary
-from dynamo_ray.core.messages.upkeep import Copied, Copy
 
 PAGE_KEYS = 1000
 

@@ -53,7 +53,7 @@ from dynamo_ray.core.messages.messages import (
     Wake,
 )
 from dynamo_ray.core.messages.ranges import Range
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compare,
     Confirm,
     Confirmed,

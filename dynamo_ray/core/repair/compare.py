@@ -14,7 +14,7 @@ from heapq import nsmallest
 from typing import Any
 
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
     Descend,

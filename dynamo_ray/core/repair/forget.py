@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dynamo_ray.core.messages.messages import Effect, Merged, Reply
-from dynamo_ray.core.messages.upkeep import Confirm, Confirmed, Reap
+from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes

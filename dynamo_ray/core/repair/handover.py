@@ -29,13 +29,13 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import Entrust
 from dynamo_ray.core.messages.messages import Code, Effect, Merge, Refused, Send, Wake
-from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
+from dynamo_ray.core.repair.replacement import SlotTakeover
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import PAGE_KEYS, AntiEntropy
-from dynamo_ray.core.repair.takeover import SlotTakeover
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.values import value

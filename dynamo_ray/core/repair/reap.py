@@ -26,7 +26,7 @@ from itertools import compress
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Effect, Send
-from dynamo_ray.core.messages.upkeep import Confirm, Confirmed, Reap
+from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.repair.forget import purge
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings

@@ -19,7 +19,7 @@ from collections import deque
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.messages.upkeep import Copied, Copy
+from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.values import value
 

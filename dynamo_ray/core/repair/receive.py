@@ -22,7 +22,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
-from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.values import value

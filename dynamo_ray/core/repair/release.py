@@ -15,7 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Refused, Send
-from dynamo_ray.core.messages.upkeep import Seal, Sealed
+from dynamo_ray.core.messages.repair import Seal, Sealed
 from dynamo_ray.core.replica.replica import Replica
 
 

@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     Send,
 )
-from dynamo_ray.core.messages.upkeep import (
+from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
     Descend,

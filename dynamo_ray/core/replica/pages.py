@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.core.messages.upkeep import Copied, Copy, CopyWithin, Scan, Scanned
+from dynamo_ray.core.messages.repair import Copied, Copy, CopyWithin, Scan, Scanned
 from dynamo_ray.core.replica.replica import Replica
 
 COPY_KEYS = 200

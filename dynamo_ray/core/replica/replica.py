@@ -28,15 +28,22 @@ from dynamo_ray.core.messages.messages import (
     Reply,
     Send,
 )
+from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.key_index import KeyIndex
-from dynamo_ray.core.replica.lives import DotAllocator
-from dynamo_ray.core.replica.remembered import RecentPuts
+from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.duplicate_puts import (
+    mark_in,
+    mark_of,
+    normalize_marks,
+    replaced_puts,
+    with_mark,
+)
 from dynamo_ray.core.versions.expiry import expiry_of
 from dynamo_ray.core.versions.merge import merge_into, replaced
 from dynamo_ray.core.versions.mint import (
@@ -46,14 +53,7 @@ from dynamo_ray.core.versions.mint import (
     retry_context,
     stored_put_id,
 )
-from dynamo_ray.core.versions.pieces import RemovedVersion
-from dynamo_ray.core.versions.repeats import (
-    mark_in,
-    mark_of,
-    normalize_marks,
-    replaced_puts,
-    with_mark,
-)
+from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
     Kind,
     MalformedStateError,

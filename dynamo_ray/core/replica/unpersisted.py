@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.replica.hints import Hints
-from dynamo_ray.core.replica.remembered import RecentPuts
+from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.versions.deltas import as_delta
 from dynamo_ray.core.versions.merge import merge_all, replaced
 

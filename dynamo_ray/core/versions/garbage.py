@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, clock
-from dynamo_ray.core.versions.repeats import has_marks, hidden_puts, marks_of, visible_state
+from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, marks_of, visible_state
 from dynamo_ray.core.versions.version import (
     BEYOND,
     EXPIRY_AT,

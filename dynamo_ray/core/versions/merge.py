@@ -18,7 +18,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import EMPTY, Clock, join
-from dynamo_ray.core.versions.pieces import (
+from dynamo_ray.core.versions.duplicate_puts import (
+    has_marks,
+    marked_puts,
+    normalize_marks,
+    replaced_puts,
+    with_replaced,
+)
+from dynamo_ray.core.versions.state_editing import (
     Pieces,
     RemovedVersion,
     assemble,
@@ -28,13 +35,6 @@ from dynamo_ray.core.versions.pieces import (
     split_state,
     with_sibling,
     writer_table,
-)
-from dynamo_ray.core.versions.repeats import (
-    has_marks,
-    marked_puts,
-    normalize_marks,
-    replaced_puts,
-    with_replaced,
 )
 from dynamo_ray.core.versions.version import (
     COUNTER_AT,

@@ -17,9 +17,9 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import EMPTY, Dot
+from dynamo_ray.core.versions.duplicate_puts import is_mark, with_mark
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.pieces import RemovedVersion
-from dynamo_ray.core.versions.repeats import is_mark, with_mark
+from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     SIMPLE_COUNTER,

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 from dynamo_ray.core.versions.clock import Clock, Dot, join, writer_id
+from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
-from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, decode, encode
 
 RESTORER = b"restored"  # in the place of a node's id

@@ -1,0 +1,5 @@
+"""The commands `load` and `dump`, and their readers of file formats."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "commands")

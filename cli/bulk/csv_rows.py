@@ -1,0 +1,335 @@
+"""Reads CSV, TSV and other delimited files with a header row, for `load`.
+
+This uses Python's `csv` module, because pyarrow's reader gives no line numbers, which `load` needs
+to name a refused row. Both return wrong cells for a stray quote, so the quoting is checked here.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
+
+from ..exits import CommandError, UsageError
+from .csv_dump import EXACT_HEADER, HEADER, dump_row
+from .inputs import TextSource
+from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, RowTooLongError, TextReader
+
+DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+NAMED_DELIMITERS = {"tab": "\t", "\\t": "\t"}
+# Matches Excel's optional first line that declares the delimiter, such as `sep=;`.
+EXCEL = re.compile(r'"?sep=(.)"?\s*')
+ROWS_SEARCHED = 20  # how far to search for a header that follows a title
+SECOND_HEADER = (
+    "rows equal to the header, perhaps because files were concatenated; they are stored, too"
+)
+# Matches the label of a spreadsheet's row of totals, in the most common languages.
+TOTAL = re.compile(
+    r"\s*((grand |sub)?total[es]?|total (général|general|geral)|totaal|sum(me|ma)?"
+    r"|(gesamt)?ergebnis|gesamt(summe)?|итого|合计|总计|合計)\s*:?\s*",
+    re.IGNORECASE,
+)
+TOTALS = "the last row looks like a spreadsheet's totals; if it is, delete the key {!r}"
+QUOTE_ADVICE = 'write each quote within a cell twice, as in "5"" pipe"'
+ESCAPED = f"a quote is escaped by a backslash; {QUOTE_ADVICE} (in Spark: option('escape', '\"'))"
+NO_HEADER = "; if that is a row, export with a header (in Spark: option('header', True))"
+BACKSLASHES = (
+    "rows with doubled backslashes in quotes, stored as they are; Spark doubles them unless it "
+    "exports with option('escape', '\"')"
+)
+NOT_DOUBLED = f"unexpected text after a cell's closing quote; {QUOTE_ADVICE}"
+NEVER_CLOSED = "a quote opens in this row that is never closed"
+LONE_RETURN = (
+    "the row contains a stray carriage return; if the file uses these as line endings, convert "
+    "it with: tr '\\r' '\\n' < FILE | dynamo-ray load - …"
+)
+
+
+class Dialect(NamedTuple):
+    delimiter: str
+    is_spaced: bool = False
+
+
+class RowReader:
+    """An iterator that parses CSV lines into rows, each a list of cells.
+
+    The first row is stored in `header`. After each row, `first` and `last` hold its range of line
+    numbers, and `fault` holds its parse error, or "" if it is valid.
+    """
+
+    def __init__(
+        self, lines: Iterator[str], text: TextReader, dialect: Dialect, skipped: int = 0
+    ) -> None:
+        self.first = self.last = skipped
+        self.fault = ""
+        self.has_quoted_backslashes = False  # whether the row has two within a quoted cell
+        self.dialect = delimiter, is_spaced = dialect
+        self._text = text
+        self._row: list[str] = []  # the lines of the current row
+        self._at_eof, self.has_end = False, True
+        self._lines = self._track_lines(lines)
+        self._csv = csv.reader(self._lines, delimiter=delimiter, skipinitialspace=is_spaced)
+        between, space = re.escape(delimiter), " *+" * is_spaced
+        ends, end = f"{between}\r\n", f"(?=[{between}\r\n]|\\Z)"
+        quoted, plain = r'"(?:[^"]++|"")*+"', f'(?!")[^{ends}]*+'
+        cell = f"{space}(?:{quoted}[ \t]*{end}|{plain})"
+        self._well_formed = re.compile(f"{cell}(?:{between}{cell})*+[\r\n]*\\Z")
+        # Matches a cell that `csv` splits too early, because it takes the backslash-escaped quote
+        # before a delimiter for the closing quote.
+        self._cut = re.compile(f'\\\\"{between}(?!{space}")[^"\r\n]*[^"{ends}]"{end}')
+        # Matches text in which every quoted cell is closed.
+        cell = f"{space}(?:{quoted}[^{ends}]*+|{plain})"
+        self._closed = re.compile(f"{cell}(?:[{ends}]{cell})*+")
+        self.header: list[str] = []
+        self.header = next(self, [""])
+
+    def __iter__(self) -> Iterator[list[str]]:
+        return self
+
+    def __next__(self) -> list[str]:
+        self._text.begin_row()
+        self._row.clear()
+        self.first, self.fault, self.has_quoted_backslashes = self.last + 1, "", False
+        limit = self._text.max_line
+        try:
+            cells = next(self._csv)
+            row = "".join(self._row)
+            if len(row) <= limit or max(map(len, self._row)) <= limit:
+                if '"' in row:
+                    self.fault = self._quote_fault(row)
+                    self.has_quoted_backslashes = "\\\\" in "".join(row.split('"')[1::2])
+                return cells
+        except csv.Error as error:
+            is_lone = str(error).startswith("new-line character")
+            self.fault = LONE_RETURN if is_lone else f"a cell is too long; {self._text.too_long}"
+        if max(map(len, self._row)) > limit:
+            self.fault = f"the line is too long; {self._text.too_long}"
+        line = "".join(self._row)
+        try:
+            while not (self._closed.fullmatch(line) or self._at_eof):
+                del self._row[1:]
+                line = f'"{next(self._lines, "")}'  # this line continues a quoted cell
+        except RowTooLongError:
+            self.has_end = False
+        if self.last > self.first and self.header:
+            self.fault += f", or {self._never_closed()}"
+        return []
+
+    def _track_lines(self, lines: Iterator[str]) -> Iterator[str]:
+        for line in lines:
+            self.last += 1
+            if not self._row:
+                line = line.removeprefix(BYTE_ORDER_MARK)  # files may have been concatenated
+            self._row.append(line)
+            yield line
+        self._at_eof = True
+
+    def _quote_fault(self, row: str) -> str:
+        if self._at_eof:
+            return self._never_closed()
+        if self._well_formed.match(row) and not ('\\"' in row and self._cut.search(row)):
+            return ""
+        return ESCAPED if '\\"' in row else NOT_DOUBLED
+
+    def _never_closed(self) -> str:
+        return NEVER_CLOSED + f": {ESCAPED}" * ('\\"' in self._row[0])
+
+
+class CsvSource(TextSource):
+    def __init__(
+        self,
+        text: TextReader,
+        columns: Columns,
+        bounds: SizeLimits,
+        delimiter: str | None,
+        usual: str,
+    ) -> None:
+        super().__init__(text, columns, bounds)
+        self.header: list[str] = []
+        # In a table of text, a partition column is text, too.
+        partition = {
+            name: one if one is None else str(one) for name, one in columns.partition.items()
+        }
+        self._columns = replace(columns, partition=partition)
+        self._default_delimiter = usual
+        self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
+        self._converter = Converter(columns, bounds, self.notes, text.undecodable, text.keeps_bytes)
+
+    def __iter__(self) -> Iterator[BulkInput]:
+        csv.field_size_limit(self._bounds.value_bytes)
+        reader, last = None, None
+        try:
+            try:
+                reader, heads = self._open()
+            except RowTooLongError as error:
+                why = f"the CSV header cannot be read: {error}"
+                raise UsageError(why) from error
+            for cells in reader:
+                if reader.fault:
+                    lines = f"line {reader.first}"
+                    if not reader.has_end:
+                        lines = f"lines from {reader.first} on"
+                    elif reader.first < reader.last and not reader.fault.startswith(NEVER_CLOSED):
+                        lines = f"lines {reader.first} to {reader.last}"
+                    yield Refusal(lines, reader.fault)
+                elif any(cells) and (len(cells) > 1 or cells[0].strip() or len(heads) == 1):
+                    if cells == reader.header and len(cells) > 1:
+                        self.notes[SECOND_HEADER] += 1
+                    if reader.has_quoted_backslashes and self._is_from_spark():
+                        self.notes[BACKSLASHES] += 1
+                    item = self._item(f"line {reader.last}", heads, cells)
+                    last = (item.key, cells) if isinstance(item, Item) else None
+                    yield item
+            if last and not self._converter.columns.is_dump:
+                if TOTAL.fullmatch(next(filter(None, last[1]))):
+                    self.notes[TOTALS.format(last[0].decode(errors="replace"))] = 0
+        except READ_ERRORS as error:
+            line = reader.last + 1 if reader else 1
+            yield Refusal(f"lines from {line} on", f"cannot be read: {error}")
+        finally:
+            self._text.close()
+
+    def _item(self, where: str, heads: list[str], cells: list[str]) -> BulkInput:
+        if len(cells) != len(heads):
+            # Ignore extra empty cells, and missing cells of unnamed columns, at the end of a line.
+            if any(cells[len(heads) :]) or any(heads[len(cells) :]):
+                return Refusal(where, f"expected {len(heads)} columns, found {len(cells)}")
+            cells = [*cells, *[""] * len(heads)][: len(heads)]
+        row = dict(zip(heads, cells, strict=True))
+        if self._converter.columns.is_dump:
+            return self._converter.item(where, dump_row(row))
+        if "" not in row:
+            return self._converter.item(where, row)
+        del row[""]
+        item = self._converter.item(where, row)
+        is_lost = any(cell for head, cell in zip(heads, cells, strict=True) if not head)
+        if is_lost and isinstance(item, Item) and self._columns.value is None:
+            self.notes[NAMELESS] += 1
+        return item
+
+    def _open(self) -> tuple[RowReader, list[str]]:
+        lines = self._lines()
+        first, skipped = next(lines, ""), 0
+        if declared := EXCEL.fullmatch(first):
+            self._dialect = self._dialect or Dialect(declared[1])
+            first, skipped = next(lines, ""), 1
+        while first and not first.strip():
+            self._text.begin_row()
+            first, skipped = next(lines, ""), skipped + 1
+        if not first:
+            raise EmptyInputError(self._text.opened.name)
+        buffered = [first]  # buffered, to be parsed again with each candidate dialect
+
+        def again(at: int = 0) -> Iterator[str]:
+            yield from buffered[at:]
+            for line in lines:
+                buffered.append(line)
+                yield line
+
+        reader = self._reader(again)
+        if not self._has_columns(reader):
+            self._search(again, reader.last, skipped)
+        columns, heads, dialect = self._columns, reader.header, reader.dialect
+        self.header = heads
+        try:
+            found = columns.resolve(heads)
+        except UnknownColumnError as error:
+            raise UsageError(f"{error}{NO_HEADER * self._is_from_spark()}") from error
+        if reader.fault and columns.value is None:  # the column names may be split wrongly
+            fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
+            raise self._header_error(fault)
+        is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
+        others = {*found.keys, found.value} - {*columns.keys, columns.value}
+        is_padded = any(name != name.strip() for name in others if name)
+        if is_padded and is_spaced:
+            dialect = dialect._replace(is_spaced=True)
+            self.notes["the space behind each separator is not part of a cell"] = 0
+        elif is_spaced and dialect.delimiter in DELIMITERS:
+            how = f"--delimiter '{dialect.delimiter} ' leaves it out"
+            self.notes[f"the space behind each separator is stored, too; {how}"] = 0
+        reader = RowReader(chain(buffered, lines), self._text, dialect, skipped)
+        heads = reader.header
+        if is_padded:
+            heads = [head.strip() for head in heads]
+        heads = [head if head.strip() else "" for head in heads]
+        columns.check_unique(heads)
+        if heads in (HEADER, EXACT_HEADER):
+            columns = columns.of_dump(heads == EXACT_HEADER)
+            csv.field_size_limit(self._text.max_line)  # base64 is longer than its value
+        self._converter.columns = columns.resolve(heads)
+        return reader, heads
+
+    def _is_from_spark(self) -> bool:
+        return Path(self._text.opened.name).name.startswith("part-")
+
+    def _header_error(self, fault: str) -> UsageError:
+        name = self._text.opened.name
+        return UsageError(f"the CSV header cannot be read: {fault}; correct the header in {name}")
+
+    def _lines(self) -> Iterator[str]:
+        while line := self._text.line():
+            yield line if len(line) < self._text.max_line else line + self._text.rest_of(line)
+
+    def _reader(self, lines: Callable[[], Iterator[str]]) -> RowReader:
+        def tried(dialect: Dialect) -> RowReader:
+            reader = RowReader(lines(), self._text, dialect)
+            if reader.fault and not reader.header:
+                raise self._header_error(reader.fault)
+            return reader
+
+        usual = tried(self._dialect or Dialect(self._default_delimiter))
+        if self._dialect or self._has_columns(usual):
+            return usual
+        every = [tried(Dialect(delimiter)) for delimiter in DELIMITERS]
+        fitting = list(filter(self._has_columns, every))
+        if len(fitting) > 1:
+            names = " or ".join(DELIMITERS[reader.dialect.delimiter] for reader in fitting)
+            raise UsageError(f"the file's delimiter could be {names}; choose one with --delimiter")
+        if fitting:
+            self.notes[f"cells are separated by {DELIMITERS[fitting[0].dialect.delimiter]}"] = 0
+            return fitting[0]
+        return max([usual, *every], key=lambda reader: len(reader.header))
+
+    def _has_columns(self, reader: RowReader) -> bool:
+        try:
+            self._columns.resolve(reader.header)
+        except CommandError:
+            return False
+        return True
+
+    def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
+        # If the header is further down in the file, tell the user how to skip the lines above it.
+        for _ in range(ROWS_SEARCHED):
+            reader = self._reader(partial(lines, at))
+            if self._has_columns(reader):
+                options = {"--format": "tsv" if self._default_delimiter == "\t" else "csv"}
+                if self._dialect:
+                    delimiter, is_spaced = self._dialect
+                    name = "tab" if delimiter == "\t" else delimiter
+                    options["--delimiter"] = name + " " * is_spaced
+                number = skipped + at + 1
+                command = self.again(f"tail -n +{number}", options)
+                raise UsageError(
+                    f"the header is on line {number} of {self._text.opened.name}, not on the "
+                    f"first line; skip the lines above it with: {command}"
+                )
+            at += reader.last
+
+
+def _parse_delimiter(text: str) -> Dialect:
+    character, is_spaced = NAMED_DELIMITERS.get(text.lower(), text[:1]), text[1:] == " "
+    if (
+        len(character) != 1
+        or character in '"\r\n'
+        or not (is_spaced or len(text) == 1 or text.lower() in NAMED_DELIMITERS)
+    ):
+        raise UsageError(f"--delimiter must be one character or `tab`, not {text!r}")
+    return Dialect(character, is_spaced)

@@ -1,0 +1,207 @@
+"""Converts rows of an input file to the key-value items that `load` writes."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+from unicodedata import normalize
+
+from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal
+from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
+from dynamo_ray.rows.encoding import DECOMPOSED, UNUSUAL_KEYS, RowEncoder
+
+from ..exits import UsageError
+
+DUMP_SCHEMA = "dynamo_ray.dump/1"
+SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
+LONE_SURROGATE = "half a character (an unpaired surrogate), probably from truncated text"
+NAMELESS = "cells in columns without a name are left out"
+EXPIRED = "left out because they have expired"
+
+
+@dataclass(frozen=True, slots=True)
+class SizeLimits:
+    """The cluster's size limits for keys and values, and the `prefix` to prepend to each key."""
+
+    key_bytes: int = 1024
+    value_bytes: int = 1024 * 1024
+    prefix: bytes = b""
+
+    def problem(self, key: bytes, length: int) -> str:
+        if not key:
+            return "the key is empty"
+        key_length = len(self.prefix + key)
+        if key_length > self.key_bytes:
+            return (
+                f"the key has {key_length:,} bytes;"
+                f" the limit is {self.key_bytes:,} (limits.key_bytes)"
+            )
+        if length > self.value_bytes:
+            return (
+                f"the value has {length:,} bytes;"
+                f" the limit is {self.value_bytes:,} (limits.value_bytes)"
+            )
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Columns:
+    """The input columns for key and value. If `value` is None, the whole row is stored as JSON.
+
+    A column may be a path into nested fields, such as `user.id`.
+    """
+
+    key: str | None = None
+    value: str | None = None
+    is_dump: bool = False
+    exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
+    more_keys: tuple[str, ...] = ()  # further columns of a key that has several
+    partition: Mapping[str, Any] = field(default_factory=dict)  # values that all rows share
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return (self.key or "key", *self.more_keys)
+
+    def of_dump(self, has_exact_keys: bool) -> Columns:
+        """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
+
+        Raises UsageError if the file `has_exact_keys` but the user did not pass --exact.
+        """
+        if has_exact_keys and not self.exact:
+            raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
+        is_usual = self.keys == ("key",) and self.value in (None, "value")
+        return replace(self, key="key", value="value", is_dump=True) if is_usual else self
+
+    def resolve(self, names: Sequence[str], has_paths: bool = False) -> Columns:
+        """Return a copy whose key and value column names are spelled as in the header `names`.
+
+        Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
+        no match for a column, or several. A key that matches no name is split at its commas.
+        """
+        names = [*names, *(name for name in self.partition if name not in names)]
+        keys: list[str] = []
+        for wanted in self.keys:
+            is_list = "," in wanted and not is_name(wanted, names)
+            parts = wanted.split(",") if is_list else [wanted]
+            keys += [_match_column(part, names, has_paths) for part in parts]
+        value = self.value and _match_column(self.value, names, has_paths)
+        return replace(self, key=keys[0], more_keys=tuple(keys[1:]), value=value)
+
+    def check_unique(self, names: Sequence[str]) -> None:
+        """Raise UsageError if rows are to be stored as JSON and the header repeats a name."""
+        name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
+        if times > 1 and self.value is None:
+            raise UsageError(
+                f"{times} columns are called {name!r}, but storing each row as a JSON object needs "
+                "unique column names; rename the columns, or store only one column with --value"
+            )
+
+
+class UnknownColumnError(UsageError):
+    """Raised if an input has no column of the name that the user gave."""
+
+
+def is_name(wanted: str, names: Sequence[str]) -> bool:
+    """Return whether `wanted` is one of `names`, and so neither a path nor a list of fields."""
+    return f"{wanted}_base64" in names or bool(_matches(wanted, names))
+
+
+def _matches(wanted: str, names: Sequence[str]) -> list[str]:
+    return [name for name in names if name == wanted] or [
+        name for name in names if _folded(name) == _folded(wanted)
+    ]
+
+
+def _match_column(wanted: str, names: Sequence[str], has_paths: bool) -> str:
+    if wanted not in names and f"{wanted}_base64" in names:
+        return wanted
+    found = _matches(wanted, names)
+    for dot in re.finditer(r"\.", wanted) if has_paths else ():
+        head, rest = wanted[: dot.start()], wanted[dot.start() :]
+        found = found or [name + rest for name in _matches(head, names)]
+    if len(found) == 1:
+        return found[0]
+    if found:
+        raise UsageError(
+            f"several columns match {wanted!r}: {', '.join(map(repr, found))}; "
+            "rename them in the input file so that only one matches"
+        )
+    known = ", ".join(name for name in names if name.strip())
+    why = f"there is no column {wanted!r}; the columns are {printable(known)}"
+    if printable(known) != known:
+        why += f". These names are not valid UTF-8; {SET_ENCODING}"
+    raise UnknownColumnError(why)
+
+
+def printable(text: str) -> str:
+    """Return `text` with undecodable bytes escaped as `\\xe4`, for use in a message."""
+    return text.encode(errors="backslashreplace").decode().replace("\\udc", "\\x")
+
+
+def _folded(name: str) -> str:
+    return normalize("NFC", name).strip().casefold()
+
+
+class Converter:
+    """Converts input rows to key-value items, and counts the resulting warnings in `notes`."""
+
+    def __init__(
+        self,
+        columns: Columns,
+        bounds: SizeLimits,
+        notes: Counter[str],
+        undecodable: str = LONE_SURROGATE,
+        keeps_bytes: bool = False,
+    ) -> None:
+        self.columns, self._bounds, self._notes = columns, bounds, notes
+        self._undecodable = undecodable
+        self._encoder = RowEncoder("add one, or check --key and --value", keeps_bytes)
+
+    def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> BulkInput:
+        """Convert an input row to the key-value Item that `load` should write.
+
+        Returns a Refusal if the row is invalid, or Omitted if its value has already expired.
+        `where` locates the row in error messages. `text` is the row's original JSON, if any.
+        """
+        columns = self.columns
+        self._encoder.notes.clear()
+        try:
+            if columns.partition:
+                row, text = self._with_partition(row, text)
+            key = self._encoder.key(row, columns.keys)
+            if columns.value:
+                value = self._encoder.cell(row, columns.value)
+            else:
+                value = self._encoder.json(row).encode() if text is None else text
+            expiry_ms = int(row.get("expiry_ms") or 0) if columns.is_dump else 0
+        except UnicodeEncodeError:
+            return Refusal(where, f"the row contains {self._undecodable}")
+        except (ValueError, TypeError) as error:
+            return Refusal(where, str(error))
+        if problem := self._bounds.problem(key, len(value)):
+            return Refusal(where, problem)
+        if self._encoder.notes:
+            if columns.is_dump:  # its keys are as they were meant
+                self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
+            self._notes.update(self._encoder.notes)
+        if 0 < expiry_ms <= time.time_ns() // 1_000_000:
+            self._notes[EXPIRED] += 1
+            return Omitted(where)
+        is_beside = columns.is_dump and bool(row.get("sibling"))
+        return Item(self._bounds.prefix + key, value, is_beside, expiry_ms)
+
+    def _with_partition(
+        self, row: dict[str, Any], text: bytes | None
+    ) -> tuple[dict[str, Any], bytes | None]:
+        added = {name: one for name, one in self.columns.partition.items() if name not in row}
+        if text is not None and added:
+            text = (
+                b"%b, %b" % (text[:-1].rstrip(), self._encoder.json(added).encode()[1:])
+                if row
+                else None
+            )
+        return row | added, text

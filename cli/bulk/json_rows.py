@@ -1,0 +1,274 @@
+"""Reads JSON input for `load`: one object per line, or a document with an array of objects.
+
+This uses Python's `json` module, because pyarrow's reader reformats numbers, adds the fields of
+every object to all others, and stops at the first invalid line.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
+from dynamo_ray.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
+
+from ..exits import CommandError
+from .inputs import TextSource
+from .items import DUMP_SCHEMA, Columns, Converter, SizeLimits, is_name, printable
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, TextReader
+from .typed_json import (
+    DYNAMODB,
+    DYNAMODB_TYPES,
+    MONGODB,
+    WRAPPED,
+    dynamodb_item,
+    is_dynamodb_change,
+    mongodb_value,
+)
+
+TOO_DEEP = "the JSON is nested more deeply than the parser supports"
+CHUNK_CHARS = 64 * 1024
+SEPARATORS = re.compile(rf"[\s,\[\]{BYTE_ORDER_MARK}]*")
+# Matches the text after an object if more objects follow: a comma or an opening brace.
+MORE_OBJECTS = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
+# Matches a string (to be kept as is), or white space and separators (to be normalised).
+WHITESPACE = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
+# Matches a string (to be kept as is), or NaN or Infinity, which JSON does not allow.
+NON_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
+# Matches the output of `aws dynamodb scan` or `query` up to its first item. The items are then
+# read one by one, because together they may be of any size.
+SCAN = re.compile(
+    r'\{(?:\s*"(?:Count|ScannedCount|ConsumedCapacity)"\s*:\s*\w+\s*,)*\s*"Items"\s*:\s*(?=\[\s*'
+    rf'(?:\{{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{{\s*"(?:{"|".join(DYNAMODB_TYPES)})"\s*:\s*["\[{{tf]'
+    # Without items, only the lack of other fields tells a scan from a row such as an empty cart.
+    r'|\](?:\s*,\s*"(?:Scanned)?Count"\s*:\s*\d+)+\s*'
+    r'(?:\}|,\s*"(?:ConsumedCapacity|LastEvaluatedKey|NextToken|ResponseMetadata)")))'
+)
+MORE_PAGES = "the scan's output ends before the table does, so items are missing"
+CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
+
+
+class JsonSource(TextSource):
+    """A JSON input of `load`, which yields one item per JSON object."""
+
+    def __init__(self, text: TextReader, columns: Columns, bounds: SizeLimits) -> None:
+        super().__init__(text, columns, bounds)
+        self._converter = Converter(columns, bounds, self.notes)
+        self._decoder = Decoder()
+        self._has_rows = False
+        # Options such as a.b or a,b may be a field's name. The first row that is loaded decides.
+        self._ambiguous = [x for x in (*columns.keys, columns.value) if x and {*x} & {*".,"}]
+        self._are_names: dict[str, bool] = {}
+
+    def __iter__(self) -> Iterator[BulkInput]:
+        number, is_empty = 0, True
+        try:
+            while line := self._text.line():
+                line = line.removeprefix(BYTE_ORDER_MARK)  # files may have been concatenated
+                if not self._has_rows and self._is_document(line):
+                    yield from self._document(number + 1, line)
+                    return
+                if line.strip():
+                    is_empty = False
+                    yield from self._line(f"line {number + 1}", line)
+                number += 1
+                self._text.begin_row()
+            if is_empty:
+                raise EmptyInputError(self._text.opened.name)
+        except READ_ERRORS as error:
+            yield Refusal(f"lines from {number + 1} on", f"cannot be read: {error}")
+        finally:
+            self._text.close()
+
+    def _is_document(self, line: str) -> bool:
+        if line.lstrip()[:1] == "[" or line.strip() == "{" or SCAN.match(line.lstrip()):
+            return True
+        with suppress(ValueError, RecursionError):
+            _, end = self._decoder.raw_decode(line, _skip_separators(line, 0))
+            return bool(MORE_OBJECTS.match(line, end))
+        return False
+
+    def _line(self, where: str, line: str) -> Iterator[BulkInput]:
+        if self._text.rest_of(line):
+            yield Refusal(where, f"the line is too long; {self._text.too_long}")
+            return
+        try:
+            yield from self._row(where, self._decoder.decode(line), line.strip())
+        except ValueError as error:
+            yield Refusal(where, f"invalid JSON: {error}")
+        except RecursionError:
+            yield Refusal(where, TOO_DEEP)
+
+    def _document(self, number: int, text: str) -> Iterator[BulkInput]:
+        limit, line_end = self._text.max_line, self._text.line_end
+        at, depth, at_eof, in_scan = 0, 0, False, False
+        while True:
+            between = text[at : (start := _skip_separators(text, at))]
+            depth += between.count("[") - between.count("]")
+            number += between.count(line_end)
+            at = start
+            if not in_scan and not depth and (scan := SCAN.match(text, at)):
+                number += text.count(line_end, at, scan.end())
+                at, in_scan = scan.end(), True
+                continue
+            is_summary = in_scan and not depth
+            if is_summary and text[at : at + 1] not in ("", "{"):  # the fields after the items
+                text, at = "{" + text[at:], 0
+            end, row, failure = len(text), None, None
+            try:
+                row, end = self._decoder.raw_decode(text, at)
+            except RecursionError:
+                yield Refusal(f"line {number}", f"{TOO_DEEP}; the rest of the file is skipped")
+                return
+            except ValueError as error:
+                failure = error
+            if end == len(text) and end - at < limit and not at_eof:
+                # The value reaches the end of the buffer, so it may be incomplete.
+                more = self._text.read(max(CHUNK_CHARS, end - at))
+                text, at, at_eof = text[at:] + more, 0, not more
+                continue
+            if at == len(text):
+                break
+            if failure:
+                why = f"invalid JSON: {getattr(failure, 'msg', failure)}"
+                if end - at >= limit:
+                    why = f"the row is too long; {self._text.too_long}"
+                else:
+                    number += text.count(line_end, at, getattr(failure, "pos", at))
+                yield Refusal(f"line {number}", f"{why}; the rest of the file is skipped")
+                return
+            if is_summary and isinstance(row, dict):
+                in_scan = False
+                del self.notes[MORE_PAGES]  # only the last of several pages counts
+                if row.get("NextToken") or row.get("LastEvaluatedKey"):
+                    self.notes[MORE_PAGES] = 0
+            else:
+                yield from self._row(f"line {number}", row, _on_one_line(text[at:end]))
+            number += text.count(line_end, at, end)
+            at = end
+            self._text.begin_row()
+        if depth > 0 or in_scan:
+            yield Refusal(f"line {number}", "the array is not closed; the file may be truncated")
+
+    def _row(self, where: str, row: Any, text: str) -> Iterator[BulkInput]:
+        if not isinstance(row, dict):
+            yield Refusal(where, "the row is not a JSON object")
+            return
+        is_first, self._has_rows = not self._has_rows, True
+        if is_first and row.get("schema") == DUMP_SCHEMA:
+            self._columns = self._columns.of_dump(row.get("exact") is True)
+            return
+        try:
+            row, export = self._untyped(row, text) if text.count("{") > 1 else (row, "")
+        except RecursionError:
+            yield Refusal(where, TOO_DEEP)
+            return
+        columns = self._converter.columns = self._columns_of(row)
+        is_whole, has_no_number = columns.value is None, self._decoder.has_no_number
+        if is_whole and self._decoder.repeated:
+            yield Refusal(where, self._decoder.repeated.why)
+            return
+        if is_whole and has_no_number:
+            text = NON_FINITE.sub(lambda part: part[1] or "null", text)
+        try:
+            coded = text.encode()
+        except UnicodeEncodeError:
+            yield Refusal(where, f"the row contains {self._text.undecodable}")
+            return
+        for name in columns.keys if is_first else ():
+            if name not in row and name not in columns.partition and not _has(row, name):
+                yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
+                return
+        is_as_written = export in ("", WRAPPED)
+        item = self._converter.item(where, row, coded if is_as_written else None)
+        if isinstance(item, Item):
+            if why := self._other_meaning(row):
+                yield Refusal(where, why)
+                return
+            if is_as_written and is_whole and has_no_number:
+                self.notes[NON_FINITE_NOTE] += 1
+            if export:
+                self.notes[export] += 1
+        yield item
+
+    def _other_meaning(self, row: dict[str, Any]) -> str:
+        """Return the reason to refuse a row in which an option changes its meaning, or else ""."""
+        for wanted in self._ambiguous:
+            found = is_name(wanted, list(row))
+            if self._are_names.setdefault(wanted, found) != found:
+                has, had = ("a", "lack") if found else ("no", "have")
+                return (
+                    f"the row has {has} field named {wanted!r}, which earlier rows {had}; "
+                    "load the two kinds of rows separately"
+                )
+        return ""
+
+    def _untyped(self, row: dict[str, Any], text: str) -> tuple[dict[str, Any], str]:
+        """Return a row of DynamoDB or MongoDB as plain values, with the note that says so.
+
+        Other rows are returned as they are. So are rows whose key is a path to a type's name, and
+        documents whose key is one plain field, which programs have always got with their wrappers.
+        """
+        plain, export = dynamodb_item(row), DYNAMODB
+        if plain is None and '"$' in text:
+            plain, export = mongodb_value(row), MONGODB
+        if not isinstance(plain, dict) or plain == row:
+            return row, ""
+        before, after = self._key_of(row), self._key_of(plain)
+        if None in after and None not in before:
+            is_below_item = export == DYNAMODB and None not in self._key_of({"Item": plain})
+            return ({"Item": plain}, export) if is_below_item else (row, "")
+        if export == DYNAMODB or before != after:
+            return plain, export
+        if "_id" not in row:
+            return row, ""
+        keys = self._columns_of(row).keys
+        return (row, WRAPPED) if len(keys) == 1 and is_name(keys[0], list(row)) else (plain, export)
+
+    def _key_of(self, row: dict[str, Any]) -> list[Any]:
+        return [lookup(row, name) for name in self._columns_of(row).keys]
+
+    def _columns_of(self, row: dict[str, Any]) -> Columns:
+        columns = self._columns
+        for name in (*columns.keys, columns.value):
+            if name and name not in row and lookup(row, name) is None:
+                with suppress(CommandError):
+                    return columns.resolve(list(row), has_paths=True)
+        return columns
+
+    def _advice(self, row: dict[str, Any], name: str) -> str:
+        if is_dynamodb_change(row):
+            return CHANGES
+        inner = list(row.values())
+        is_table = {"columns", "data"} <= row.keys() or {"schema", "data"} <= row.keys()
+        if is_table or (len(inner) > 1 and all(_has(one, name) for one in inner)):
+            return PANDAS
+        for field, rows in row.items():
+            is_list = isinstance(rows, list) and bool(rows)
+            if _has(rows[0] if is_list else rows if len(row) == 1 else None, name):
+                path = f".{field}" if field.isidentifier() else f".[{json.dumps(field)}]"
+                command = self.again(f"jq -c {shlex.quote(path + '[]' * is_list)}", {})
+                return f"the rows seem to be nested in {field!r}: {command}"
+        if inner and all(isinstance(one, dict) for one in inner):
+            command = self.again("jq -c 'to_entries[]'", {"--key": "", "--value": "value"})
+            return f"to use the field names as keys, run: {command}"
+        fields = printable(", ".join(list(row)[:9])) or "none"
+        return f"name the key's field with --key; the fields are {fields}"
+
+
+def _has(row: Any, name: str) -> bool:
+    is_object = isinstance(row, dict)
+    return is_object and (lookup(row, name) is not None or row.get(f"{name}_base64") is not None)
+
+
+def _skip_separators(text: str, at: int) -> int:
+    found = SEPARATORS.match(text, at)
+    return found.end() if found else at
+
+
+def _on_one_line(text: str) -> str:
+    return WHITESPACE.sub(lambda part: part[1] or (f"{part[2]} " if part[2] else ""), text)

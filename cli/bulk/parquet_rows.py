@@ -1,0 +1,224 @@
+"""Reads and writes Parquet for `load` and `dump`. Imported lazily, because pyarrow loads slowly."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from dynamo_ray.client.bulk_write import BulkInput, Refusal
+from dynamo_ray.rows.column_reader import ColumnReader, Leaf, UnknownZoneError
+from dynamo_ray.rows.parquet_metadata import UNREADABLE, WriterMetadata
+
+from ..exits import CommandError, Exit, UsageError
+from .inputs import Source
+from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits
+from .parquet_int128 import narrowed_footer
+from .text_files import READ_ERRORS, InputFile
+
+PARQUET_ROWS = 256
+MAGIC = b"PAR1"
+CORRUPT = (pa.ArrowException, struct.error, ValueError, LookupError, *READ_ERRORS)
+LOST_INDEX = "the index {!r} is left out, because pandas recorded it for other rows than these"
+FORMAT_KEY, EXACT_KEY = b"dynamo_ray", b"dynamo_ray.exact"
+SCHEMA = pa.schema(
+    [
+        pa.field("key", pa.binary(), nullable=False),
+        pa.field("value", pa.binary(), nullable=False),
+        pa.field("sibling", pa.int32(), nullable=False),
+        pa.field("siblings", pa.int32(), nullable=False),
+        pa.field("wall_ms", pa.int64(), nullable=False),
+    ],
+    metadata={FORMAT_KEY: DUMP_SCHEMA.encode()},
+)
+EXACT_SCHEMA = pa.schema(
+    [
+        *list(SCHEMA)[:2],
+        pa.field("version", pa.int64(), nullable=False),
+        pa.field("expiry_ms", pa.int64(), nullable=False),
+    ],
+    metadata={**SCHEMA.metadata, EXACT_KEY: b"true"},
+)
+
+
+class ParquetSource(Source):
+    def __init__(self, opened: InputFile, columns: Columns, bounds: SizeLimits) -> None:
+        if not opened.head.startswith(MAGIC):  # check before copying a pipe to a temporary file
+            raise CommandError(
+                Exit.FAILED,
+                f"{opened.name} cannot be read: not a Parquet file; name its format with --format",
+            )
+        self._stored_schema: pa.Schema | None = None
+        with ExitStack() as on_failure:
+            try:
+                whole = opened.seekable()
+                is_path = isinstance(whole, Path)
+                self._input = (
+                    pa.OSFile(os.fsencode(str(whole))) if is_path else pa.PythonFile(whole, "r")
+                )
+                on_failure.callback(self._input.close)
+                self._file = self._open()
+                super().__init__(self._file.metadata.num_rows)
+                self._prepare(columns, bounds)
+            except UnknownZoneError as error:
+                raise CommandError(Exit.FAILED, str(error)) from None
+            except CORRUPT as error:
+                raise CommandError(
+                    Exit.FAILED,
+                    f"{opened.name} cannot be read: {error}; if the file is corrupt or "
+                    "incomplete, copy or export it again",
+                ) from error
+            on_failure.pop_all()
+
+    def _open(self) -> pq.ParquetFile:
+        try:
+            return pq.ParquetFile(self._input, page_checksum_verification=True)
+        except pa.ArrowNotImplementedError:
+            if (narrowed := narrowed_footer(self._input)) is None:
+                raise
+        metadata, self._stored_schema = narrowed
+        return pq.ParquetFile(self._input, metadata=metadata, page_checksum_verification=True)
+
+    def _prepare(self, columns: Columns, bounds: SizeLimits) -> None:
+        metadata, names = self._file.metadata.metadata or {}, self._file.schema_arrow.names
+        writer = WriterMetadata(metadata, self._file.metadata.created_by or "")
+        if self._stored_schema is None:
+            self._stored_schema = _schema_in(metadata, names)
+        if writer.is_malformed:
+            self.notes[UNREADABLE] = 0
+        columns.check_unique(names)
+        if metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode():
+            columns = columns.of_dump(EXACT_KEY in metadata)
+        self._index = self._range_index(writer, names, columns)
+        partition = {n: writer.partition_value(n, one) for n, one in columns.partition.items()}
+        columns = replace(columns, partition=partition)
+        columns = columns.resolve([*names, *self._index], has_paths=True)
+        self._converter = Converter(columns, bounds, self.notes)
+        self._readers: dict[str, ColumnReader] = {}
+        self._int96: list[str] = []  # the columns that contain INT96 times
+        for field, leaves in self._leaves(writer):
+            if _is_wanted(field.name, columns):
+                self._readers[field.name] = ColumnReader(field, leaves, writer, self.notes)
+                self._int96 += [field.name] * any(leaf.physical == "INT96" for leaf in leaves)
+            elif columns.value is None:
+                self.notes[NAMELESS] = 0
+
+    def _range_index(
+        self, writer: WriterMetadata, names: list[str], columns: Columns
+    ) -> dict[str, range]:
+        """Return the column, if any, that pandas stored as a mere range in the metadata."""
+        if writer.range_index is None:
+            return {}
+        name, values = writer.range_index
+        if name is None or name in names:
+            if columns.value is None and (
+                name is not None or (values.start, values.step) != (0, 1)
+            ):
+                self.notes[NAMELESS] = 0
+            return {}
+        if len(values) != self.total:  # each part of a partitioned table has the whole range
+            if name in columns.keys:
+                raise UsageError(f"{LOST_INDEX.format(name)}; export it with index=True")
+            self.notes[LOST_INDEX.format(name)] = 0
+            return {}
+        return {name: values}
+
+    def _leaves(self, writer: WriterMetadata) -> Iterator[tuple[pa.Field, list[Leaf]]]:
+        schema = self._file.schema
+        every = (schema.column(at) for at in range(len(schema)))
+        for at, field in enumerate(self._file.schema_arrow):
+            count = len(_primitives(field.type))
+            declared = writer.spark_types.get(field.name, [])
+            if self._stored_schema is not None and not declared:
+                declared = _primitives(self._stored_schema.field(at).type)
+            kinds = declared if len(declared) == count else [""] * count
+            found = zip(islice(every, count), kinds, strict=True)
+            yield field, [Leaf(one.physical_type, str(one.logical_type), k) for one, k in found]
+
+    def __iter__(self) -> Iterator[BulkInput]:
+        try:
+            for row in self._rows():
+                self._done += 1
+                yield self._converter.item(f"row {self._done}", row)
+        except CORRUPT as error:
+            yield Refusal(f"rows from {self._done + 1} on", f"cannot be read: {error}")
+        finally:
+            self._input.close()
+
+    def _rows(self) -> Iterator[dict[str, Any]]:
+        names = [*self._readers, *self._index]
+        for batch, coarse in self._batches():
+            cells: list[Any] = [
+                reader.read(batch[name], (coarse if name in self._int96 else batch)[name])
+                for name, reader in self._readers.items()
+            ]
+            cells += [values[self._done :][: len(batch)] for values in self._index.values()]
+            for row in zip(*cells, strict=True) if cells else [()] * len(batch):
+                yield dict(zip(names, row, strict=True))
+
+    def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
+        """Yield batches of rows, each with a batch of the same rows' INT96 times in milliseconds.
+
+        No single unit holds both the range and the precision of INT96 in 64 bits.
+        """
+        batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
+        if not self._int96:
+            yield from ((batch, batch) for batch in batches)
+            return
+        again = pq.ParquetFile(
+            self._input, metadata=self._file.metadata, coerce_int96_timestamp_unit="ms"
+        ).iter_batches(PARQUET_ROWS, columns=self._int96)
+        coarse: Any = ()
+        for batch in batches:
+            while len(batch):  # the two readers need not end their batches at the same rows
+                coarse = coarse if len(coarse) else next(again)
+                count = min(len(batch), len(coarse))
+                yield batch[:count], coarse[:count]
+                batch, coarse = batch[count:], coarse[count:]
+
+
+def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | None:
+    """Return the Arrow schema that the writer stored, of which pyarrow applies only a part."""
+    with suppress(*CORRUPT):
+        schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata[b"ARROW:schema"])))
+        return schema if schema.names == names else None
+    return None
+
+
+def _is_wanted(name: str, columns: Columns) -> bool:
+    # pandas stores an unnamed index as the column __index_level_N__.
+    if columns.value is None and name.strip() and not re.fullmatch(r"__index_level_\d+__", name):
+        return True
+    asked = [*columns.keys, *filter(None, [columns.value])]
+    asked += ["sibling", "expiry_ms"] * columns.is_dump
+    return any(name in (one, f"{one}_base64") or one.startswith(f"{name}.") for one in asked)
+
+
+def _primitives(kind: pa.DataType) -> list[str]:
+    """Return the names of the primitive types within a type, in the order of their columns."""
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    kind = getattr(kind, "storage_type", kind)
+    inner = [name for at in range(kind.num_fields) for name in _primitives(kind.field(at).type)]
+    return inner or [str(kind)]
+
+
+class ParquetSink:
+    def __init__(self, path: Path, exact: bool = False) -> None:
+        self._schema = schema = EXACT_SCHEMA if exact else SCHEMA
+        self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
+
+    def write(self, rows: list[dict[str, Any]]) -> None:
+        self._writer.write_table(pa.Table.from_pylist(rows, schema=self._schema))
+
+    def close(self) -> None:
+        self._writer.close()

@@ -1,0 +1,92 @@
+"""The `clusters` command, which lists this user's running and stopped clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from .. import render
+from ..options import JSON
+
+ANSWER_S = 2.0
+RUNNING, SILENT, STOPPED = "running", "silent", "stopped"
+STARTING, STOPPING, UNMOUNTED = "starting", "stopping", "unmounted"
+
+
+async def clusters(as_json: bool = JSON) -> None:
+    """List your running and stopped clusters, with the command to inspect or start each one."""
+    from dynamo_ray.profiles.files import known_clusters, under_way
+
+    changing = {name: STOPPING if one.is_stop else STARTING for name, one in under_way().items()}
+    names = sorted({*known_clusters(), *changing})
+    rows = await asyncio.gather(*(_row(name, changing.get(name)) for name in names))
+    if as_json:
+        return render.show_json({"schema": "dynamo_ray.clusters/1", "clusters": rows})
+    if not rows:
+        return render.log("no cluster is known here; `dynamo-ray start` creates one")
+    cells = [(one["name"], one["state"], _size(one["bytes"]), one["next"]) for one in rows]
+    for line in render.table(("NAME", "STATE", "ON DISK", "NEXT"), cells, frozenset({2})):
+        render.show(line)
+
+
+def _size(count: int | None) -> str:
+    return "-" if count is None else render.size(count)
+
+
+async def _row(name: str, changing: str | None) -> dict[str, Any]:
+    from dynamo_ray.errors import BadRequestError
+    from dynamo_ray.profiles.files import data_dir_of, is_held, is_kept, load_profile, mount_missing
+
+    profile = None
+    with suppress(BadRequestError):  # commands that need the profile report what is wrong with it
+        profile = load_profile(name)
+    is_up = profile is not None and await _is_reachable(profile.addresses, profile.token)
+    folder = Path(profile.data_dir) if is_up and profile and profile.data_dir else data_dir_of(name)
+    state = changing or (RUNNING if is_up else STOPPED if is_kept(name) else SILENT)
+    if state == STOPPED:  # its nodes may be running without a profile, so check the directory lock
+        state = SILENT if is_held(folder) else STOPPED
+    if state == SILENT and (mount := await asyncio.to_thread(mount_missing, name)):
+        state = UNMOUNTED
+        advice = f"mount the disk with its data at {mount}"
+    else:
+        advice = f"dynamo-ray {_next_command(state, profile is None)} {name}"
+    is_here = state != UNMOUNTED and folder.is_dir()
+    return {
+        "name": name,
+        "state": state,
+        "bytes": await asyncio.to_thread(size_of, folder) if is_here else None,
+        "data_dir": str(folder) if is_here else "",
+        "addresses": profile.addresses if is_up and profile else [],
+        "next": advice,
+    }
+
+
+def _next_command(state: str, is_unfinished: bool) -> str:
+    if state in (STOPPED, STOPPING):
+        return "start"
+    return "stop" if state == SILENT and is_unfinished else "status -c"
+
+
+async def _is_reachable(addresses: list[str], token: str) -> bool:
+    from dynamo_ray.cluster.connecting import Way, open_async
+    from dynamo_ray.errors import DynamoError
+
+    way = Way(address=",".join(addresses), token=token, defaults=(("timeout_s", ANSWER_S),))
+    try:
+        client = await open_async(way, members_only=True)
+    except DynamoError:
+        return False
+    await client.close(0)
+    return True
+
+
+def size_of(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(OSError):
+                total += os.stat(os.path.join(parent, name)).st_blocks * 512
+    return total

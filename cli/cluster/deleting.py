@@ -1,0 +1,45 @@
+"""The `delete-cluster` command, which deletes a stopped cluster and its data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from .. import render
+from ..confirm import confirmed
+from ..options import JSON, Change, known_clusters, option
+from .clusters import size_of
+
+
+def delete_cluster(
+    name: Annotated[
+        str,
+        typer.Argument(metavar="NAME", autocompletion=known_clusters, help="The cluster's name."),
+    ],
+    change: Change,
+    data_dir: Path | None = option(
+        "The data directory, if `dynamo-ray clusters` does not show it.", metavar="DIR"
+    ),
+    ray_address: str | None = option(
+        "The Ray address (or $RAY_ADDRESS), needed if the cluster spans several machines.",
+        metavar="HOST:PORT",
+    ),
+    as_json: bool = JSON,
+) -> None:
+    """Permanently delete a stopped cluster and all its data. Backups are kept."""
+    from dynamo_ray.cluster import deleting
+
+    stopped = deleting.find_stopped(name, data_dir)
+    where = f" on {', '.join(stopped.machines)} and any added machines" if stopped.machines else ""
+    size = render.size(size_of(stopped.folder))
+    if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):
+        return
+    deleting.delete_cluster(name, data_dir=data_dir, ray_address=ray_address)
+    if as_json:
+        fields = {"schema": "dynamo_ray.delete_cluster/1", "name": name}
+        render.show_json({**fields, "data_dir": str(stopped.folder)})
+    else:
+        left = "; other files in its folder stay" if stopped.folder.exists() else ""
+        render.log(f"{name} is deleted{left}")

@@ -1,0 +1,78 @@
+"""Parses settings that are given on the command line as NAME=VALUE."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from ..exits import UsageError
+from ..options import option
+from .start_options import Shape
+
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.directory import StartArguments
+
+
+def setting_names(incomplete: str) -> list[str]:
+    return [f"{name}=" for name in defaults() if name.startswith(incomplete)]
+
+
+@dataclass(frozen=True, slots=True)
+class StartOptions(Shape):
+    """The options of `start`, with `--set` for the settings that have no option of their own."""
+
+    values: list[str] | None = option(  # noqa: RUF009 (frozen)
+        "Give any setting, for example limits.value_bytes=8MB. May be repeated.",
+        "--set",
+        metavar="NAME=VALUE",
+        autocompletion=setting_names,
+    )
+
+    def arguments(self) -> StartArguments:
+        arguments = Shape.arguments(self)
+        texts = [f"{name}={value}" for name, value in arguments.settings.items()]
+        return replace(arguments, settings=parse_settings([*texts, *(self.values or ())]))
+
+
+def defaults() -> dict[str, Any]:
+    from dynamo_ray.core.setting_changes import flat
+    from dynamo_ray.core.settings import Settings
+
+    return flat(Settings())
+
+
+def parse_settings(texts: Iterable[str]) -> dict[str, Any]:
+    """Return the settings as arguments of `dynamo_ray.start`. Names may lack their group."""
+    from dynamo_ray.core.setting_changes import nested
+
+    usual = defaults()
+    names = {spelling: name for name in usual for spelling in (name, name.rpartition(".")[2])}
+    found: dict[str, Any] = {}
+    for text in texts:
+        typed, _, rest = text.partition("=")
+        name = names.get(typed.strip().lower().replace("-", "_"))
+        if name is None:
+            close = difflib.get_close_matches(typed, names, 1)
+            hint = f"did you mean {names[close[0]]}?" if close else f"use one of {', '.join(usual)}"
+            raise UsageError(f"there is no setting {typed!r}; {hint}")
+        value = _value(name, rest.strip(), usual[name])
+        if name in found and found[name] != value:
+            raise UsageError(f"{name} is given twice with different values; give it once")
+        found[name] = value
+    return nested(found)
+
+
+def _value(name: str, text: str, usual: Any) -> Any:
+    from dynamo_ray.core.settings import UNITS
+
+    is_size = name.endswith("_bytes")
+    try:
+        if is_size and (size := re.fullmatch(r"([0-9.]+) *([kmgt]i?|)b?", text.lower())):
+            return round(float(size[1]) * UNITS[size[2]])
+        return type(usual)(text)
+    except (ValueError, OverflowError) as error:
+        example = "8MB" if is_size else usual
+        raise UsageError(f"{name} cannot be {text!r}; write it like {name}={example}") from error

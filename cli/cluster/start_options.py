@@ -1,0 +1,145 @@
+"""The options of `start`, which set a new cluster's size and settings and where it runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ..exits import UsageError
+from ..options import flag, option
+
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.directory import StartArguments
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    PANEL = "Shape"
+
+    nodes: int | None = option(
+        "Number of storage nodes.", min=1, show_default="5, or one on each machine"
+    )
+    nodes_per_machine: str | None = option(
+        "Number of storage nodes per machine, or `cores` for one per core. Replaces --nodes.",
+        metavar="N|cores",
+        empty=True,
+    )
+    spread: bool = flag("Spread the nodes over the machines of the Ray cluster. Needs no labels.")
+    n: int | None = option(
+        "Number of copies of each key.", min=1, show_default="3, or --nodes if smaller"
+    )
+    r: int | None = option("Number of replicas in a read quorum.", min=1, show_default="2")
+    w: int | None = option("Number of replicas in a write quorum.", min=1, show_default="2")
+    coordinators: int | None = option(
+        "Number of coordinators.",
+        min=1,
+        show_default="2, or one beside each node on several machines",
+    )
+    durability: str | None = option(
+        "Durability level: memory, written (fsync every second) or synced (fsync before replying).",
+        metavar="LEVEL",
+        show_default="written",
+    )
+    zones: str = option(
+        "Zones to assign to the nodes, round-robin. Replicas are spread across zones.",
+        default="",
+        metavar="A,B,C",
+    )
+    partitions: int | None = option(
+        "Number of partitions of the ring.", min=1, show_default="256, or 1024 on several machines"
+    )
+    node_memory: str | None = option(
+        "Memory limit of each node (2GB), or of all nodes on a machine (50%). "
+        "You can change it at each start.",
+        metavar="SIZE",
+        show_default="50%",
+        empty=True,
+    )
+
+    encrypt: str | None = option(
+        "Enable TLS, using the cluster's secret (needs Python 3.13), Ray's certificates, "
+        "or the certificates in DIR. You can change it at each start.",
+        metavar="secret|ray|DIR|off",
+        show_default="off",
+        empty=True,
+    )
+    redis_port: str | None = option(
+        "Serve Redis clients on this port, usually 6379. Later starts keep the setting. "
+        "Also works for a cluster that is already running.",
+        metavar="PORT|off",
+        show_default="off",
+        empty=True,
+    )
+    follow_machines: str | None = option(
+        "Add, empty and replace nodes as Ray's machines come and go. A lost machine is replaced "
+        "after SECONDS (on: 300). Later starts keep the setting. Also works for a running cluster.",
+        metavar="on|off|SECONDS",
+        show_default="off",
+    )
+
+    def arguments(self) -> StartArguments:
+        from dynamo_ray.cluster.directory import StartArguments
+
+        names = ("n", "r", "w", "partitions", "durability")
+        values = {name: getattr(self, name) for name in names}
+        settings = {name: value for name, value in values.items() if value is not None}
+        zones = [zone for zone in self.zones.split(",") if zone.strip()]
+        per_machine_text = self.nodes_per_machine or None
+        per_machine = (
+            int(per_machine_text)
+            if per_machine_text and per_machine_text.isdecimal()
+            else per_machine_text
+        )
+        return StartArguments(
+            settings,
+            self.nodes,
+            zones,
+            (),
+            (),
+            self.node_memory or "",
+            per_machine,
+            self.encrypt or "",
+            port_from(self.redis_port) if self.redis_port else None,
+            spread=self.spread,
+            follow_machines=_following_from(self.follow_machines),
+        )
+
+
+def _following_from(text: str | None) -> float | None:
+    from dynamo_ray.cluster.directory import plain_following
+
+    if text is None:
+        return None
+    if text not in ("on", "off") and not text.isdecimal():
+        raise UsageError(f"--follow-machines cannot be {text!r}; give `on`, `off` or whole seconds")
+    return plain_following(float(text) if text.isdecimal() else text == "on")
+
+
+def port_from(text: str) -> int | str:
+    """Parse a Redis port, which is a number or `off`. Raises UsageError if it is neither."""
+    if text == "off":
+        return text
+    if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 0 < int(text) < 65_536):
+        raise UsageError(f"{text!r} is not a Redis port; give a number from 1 to 65535, or `off`")
+    return int(text)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteOptions:
+    PANEL = "Ray"
+
+    data_dir: Path | None = option(  # noqa: RUF009 (frozen)
+        "The data directory; by default ~/.dynamo_ray/data/NAME.", metavar="DIR", empty=True
+    )
+    host: str | None = option(
+        "The address that members listen on and clients connect to.",
+        metavar="HOST",
+        show_default="127.0.0.1, or each machine's own address",
+        empty=True,
+    )
+    ray_address: str | None = option(
+        "The Ray cluster to use (or $RAY_ADDRESS). By default, one is started on this machine.",
+        metavar="HOST:PORT",
+        empty=True,
+    )

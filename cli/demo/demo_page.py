@@ -1,0 +1,83 @@
+"""Serves the live monitoring page from a background thread while the demo runs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from contextlib import AsyncExitStack, contextmanager
+from typing import TYPE_CHECKING
+
+from ..monitor.ui import start_server
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from dynamo_ray.client.transport.session import Session
+    from dynamo_ray.monitor.site import Service
+
+READY_S, POLL_S = 5.0, 0.1
+
+
+class DemoPage:
+    """The demo's monitoring web page. `link` is its URL, or empty if it is not being served."""
+
+    def __init__(self, name: str) -> None:
+        self.link = ""
+        self._name = name
+        self._service: Service | None = None
+        self.is_ready = threading.Event()
+        self._stopped = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def note(self, sentence: str) -> None:
+        if self._service is not None:
+            self._service.watch.notes.append((time.time(), sentence))
+
+    def end(self, sentence: str) -> None:
+        if self._service is not None and not self._service.watch.ended:
+            self._service.watch.ended = sentence
+
+    def stop(self) -> None:
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._stopped.set)
+
+    async def serve(self) -> None:
+        """Serve the page until `stop` is called. Sets `is_ready` once startup succeeds or fails."""
+        self._loop = asyncio.get_running_loop()
+        try:
+            async with AsyncExitStack() as stack:
+                self._service = await start_server(stack, self._open)
+                self.link = self._service.link
+                self.is_ready.set()
+                await self._stopped.wait()
+        finally:
+            self.is_ready.set()
+
+    async def _open(self) -> tuple[Session, str]:
+        from dynamo_ray.cluster.connecting import Way, open_with_token
+        from dynamo_ray.profiles.files import load_profile
+
+        while (profile := load_profile(self._name)) is None:
+            if self._service is not None:
+                self._service.watch.problem = "its nodes are being started"
+            await asyncio.sleep(POLL_S)
+        way = Way(self._name, ",".join(profile.addresses), profile.token)
+        client, token = await open_with_token(way, members_only=True)
+        return client.session, token
+
+
+@contextmanager
+def demo_page(name: str, *, wanted: bool) -> Iterator[DemoPage]:
+    page = DemoPage(name)
+    if not wanted:
+        yield page
+        return
+    thread = threading.Thread(target=lambda: asyncio.run(page.serve()), name="page", daemon=True)
+    thread.start()
+    page.is_ready.wait(READY_S)
+    try:
+        yield page
+    finally:
+        page.stop()
+        thread.join(READY_S)

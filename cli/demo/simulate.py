@@ -1,0 +1,80 @@
+"""The `sim run` and `sim soak` commands, which run the deterministic fault simulator."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict, is_dataclass
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from .. import render
+from ..exits import Exit, UsageError
+from ..options import JSON, option
+
+if TYPE_CHECKING:
+    from dynamo_ray.sim.run import Result
+    from dynamo_ray.sim.soak import Soak
+
+
+def run(
+    seed: Annotated[int, typer.Option(help="Random seed. The same seed gives the same run.")],
+    as_json: bool = JSON,
+    workload: str = option(
+        "The clients: mixed, shared, waits, first_seen or following.", default="mixed"
+    ),
+) -> None:
+    """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
+    from dynamo_ray.sim.runs import WORKLOADS, run_workload
+
+    if workload not in WORKLOADS:
+        raise UsageError(f"there is no workload {workload!r}; choose from {', '.join(WORKLOADS)}")
+    result = run_workload(workload, seed)
+    if as_json:
+        render.show_json(_result_as_json(result))
+    else:
+        render.show(result.report())
+    if not result.ok:
+        raise SystemExit(Exit.FAILED)
+
+
+def _result_as_json(result: Result) -> dict[str, Any]:
+    return {
+        "schema": "dynamo_ray.sim/1",
+        "seed": result.seed,
+        "ok": result.ok,
+        "digest": result.digest,
+        "events": result.events,
+        "virtual_seconds": result.virtual_seconds,
+        "writes": result.writes,
+        "acknowledged": result.acknowledged,
+        "exact": result.exact._asdict(),
+        "faults": list(result.faults),
+        "verdicts": [asdict(v) if is_dataclass(v) else str(v) for v in result.verdicts],
+    }
+
+
+def soak(
+    seeds: int = option("Number of seeds. Each runs every workload.", default=1000, min=1),
+    first: int = option("The first seed.", default=0),
+    jobs: int = option("Number of parallel worker processes.", "--jobs", "-j", default=2, min=1),
+    as_json: bool = JSON,
+) -> None:
+    """Run many simulations, repeating some to check determinism. Exits with code 1 on failure."""
+    from dynamo_ray.sim.soak import soak as run_many
+
+    def draw(found: Soak) -> None:
+        rate = found.seeds / max(progress.seconds, 1e-3)
+        text = f"{found.seeds:,} of {seeds:,}, {rate:,.1f}/s, {len(found.failed)} failed"
+        progress.at(found.seeds, text)
+
+    with render.Progress("seeds", seeds) as progress:
+        found = run_many(range(first, first + seeds), jobs, draw, clock=time.monotonic)
+    if as_json:
+        shown = {"schema": "dynamo_ray.soak/1", "ok": found.ok, **asdict(found)}
+        shown |= {"exact": found.exact._asdict(), "failed": [one.seed for one in found.failed]}
+        render.show_json(shown)
+    else:
+        render.show(found.report())
+    if not found.ok:
+        raise SystemExit(Exit.FAILED)

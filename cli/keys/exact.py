@@ -1,0 +1,259 @@
+"""Command-line support for exact keys: `add`, `renew`, `wait`, and helpers for `--exact`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from .. import render
+from ..connect import connected
+from ..exits import CommandError, Exit, UsageError
+from ..options import (
+    EXACT,
+    IF_VERSION,
+    JSON,
+    TIMEOUT,
+    TTL,
+    TTL_MAX_S,
+    Key,
+    Target,
+    argument,
+    key_bytes,
+    option,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from dynamo_ray.client.async_client import AsyncClient
+    from dynamo_ray.client.results import ExactFound
+
+
+# Timeout for existence checks whose only purpose is a more helpful message.
+PROBE_S = 1.0
+ExactKey = Annotated[str, typer.Argument(metavar="KEY", help="The exact key, as text.")]
+
+
+def check_kind(
+    exact: bool, only_exact: Mapping[str, Any], only_ordinary: Mapping[str, Any]
+) -> bool:
+    """Check that the command's options are compatible with the --exact flag, and return `exact`.
+
+    Both mappings hold option values by option name. Raises UsageError if an `only_exact` option is
+    set without --exact, or an `only_ordinary` option is set with it.
+    """
+    options = (only_ordinary if exact else only_exact).items()
+    # An absent option is None or False. Compare by identity, because --if-version may be 0.
+    wrong = [name for name, value in options if value is not None and value is not False]
+    if wrong and exact:
+        raise UsageError(f"{wrong[0]} cannot be combined with --exact; omit one of them")
+    if wrong:
+        raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
+    return exact
+
+
+async def has_value(
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
+) -> bool | None:
+    """Return whether the exact or ordinary key has a value, or None if the read fails."""
+    from dynamo_ray.errors import DynamoError
+
+    get: Any = client.exact.get if exact else client.get
+    with suppress(DynamoError):
+        timeout_s = min(timeout_s or PROBE_S, PROBE_S)
+        return bool((await get(key_bytes(key), timeout_s=timeout_s)).found)
+    return None
+
+
+async def other_kind_advice(
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
+) -> str:
+    """Return advice to add or omit --exact, for appending to a "key not found" error.
+
+    Returns "" unless `key` exists in the other namespace (ordinary if `exact`, otherwise exact).
+    """
+    if not await has_value(client, key, not exact, timeout_s):
+        return ""
+    if exact:
+        return "; there is an ordinary key of that name: leave out --exact for it"
+    return "; there is an exact key of that name: add --exact for it"
+
+
+async def deleted_text(
+    client: AsyncClient, key: str, exact: bool, timeout_s: float | None, was_there: bool | None
+) -> str:
+    name, elsewhere = render.quoted(key), await other_kind_advice(client, key, exact, timeout_s)
+    return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
+
+
+async def add(
+    key: Key,
+    target: Target,
+    amount: int = argument("The number to add; it may be negative.", default=1, metavar="N"),
+    ttl: float | None = TTL,
+    timeout: float | None = TIMEOUT,
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """Increase the counter in the exact key KEY by N, and print the sum.
+
+    A missing key counts as 0. The addition is applied only once, even if the request is retried.
+    """
+    async with connected(target) as (client, _):
+        total = await client.exact.add(key_bytes(key), amount, ttl_s=ttl, timeout_s=timeout)
+        may_be_new = total == amount and not exact
+        if may_be_new and await other_kind_advice(client, key, True, timeout):
+            name = render.quoted(key)
+            render.log(f"note: added to the exact key {name}; the ordinary key is unchanged")
+    if as_json:
+        render.show_json({**render.named("key", key_bytes(key)), "sum": total})
+    else:
+        render.show(str(total))
+
+
+async def renew(
+    key: ExactKey,
+    target: Target,
+    ttl: float = argument(
+        "The new lifetime.", default=..., metavar="SECONDS", min=0.001, max=TTL_MAX_S
+    ),
+    if_version: int | None = IF_VERSION,
+    timeout: float | None = TIMEOUT,
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """Give the value of the exact key KEY a new lifetime, and print its new version.
+
+    If the key has no value, or another version than --if-version, the exit code is 10.
+    """
+    condition = {} if if_version is None else {"if_version": if_version}
+    async with connected(target) as (client, _):
+        with refusal_as_json(key, as_json):
+            written = await client.exact.renew(key_bytes(key), ttl, timeout_s=timeout, **condition)
+    if as_json:
+        fields = {"version": written.version, "done": True}
+        render.show_json({**render.named("key", key_bytes(key)), **fields})
+    else:
+        render.show(str(written.version))
+
+
+async def wait(
+    key: ExactKey,
+    target: Target,
+    after: int = option(
+        "The version that you know. With 0, wait until the key has a value.",
+        default=0,
+        metavar="N",
+        min=0,
+        max=2**63 - 1,
+    ),
+    timeout: float | None = option(
+        "How long to wait. By default there is no limit.", metavar="SECONDS", min=0.001
+    ),
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """Wait until the exact key KEY changes, and print its new version.
+
+    The version is 0 if the key was deleted or has expired. If the key does not change within
+    --timeout, the exit code is 10.
+    """
+    from dynamo_ray.errors import OperationTimeoutError
+
+    async with connected(target) as (client, _):
+        try:
+            found = await client.exact.wait(key_bytes(key), after=after, timeout_s=timeout)
+        except OperationTimeoutError:
+            message = f"the exact key {render.quoted(key)} did not change within {timeout:g} s"
+            raise CommandError(Exit.NOT_MET, f"{message}; use a longer --timeout") from None
+    if as_json:
+        render.show_json(found_as_json(key_bytes(key), found))
+    else:
+        render.show(str(found.version))
+
+
+class ExactWriter:
+    """An adapter that gives `load` the `put_many` method of a client, but writes exact keys."""
+
+    def __init__(self, client: AsyncClient, if_absent: bool) -> None:
+        self._client, self._if_absent = client, if_absent
+
+    async def put_many(
+        self,
+        items: Mapping[bytes, bytes],
+        *,
+        contexts: Mapping[bytes, bytes],
+        ttl_s: float | None,
+        timeout_s: float | None,
+        expiries_ms: Mapping[bytes, int] | None = None,
+        **_: Any,
+    ) -> None:
+        """Write the items as exact keys. Raises BatchError if some of them fail."""
+        # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
+        from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
+
+        failures: dict[Any, Any] = {
+            key: BadRequestError(
+                "the dump has several concurrent values for this key, but an exact key can hold "
+                "only one; load the dump without --exact to keep them all"
+            )
+            for key in contexts
+        }
+        expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
+        expiring = [key for key in items if key in expiries and key not in failures]
+        options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
+        now_s = time.time()
+        left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
+        # A Redis client may have set a longer lifetime than a put accepts.
+        left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
+        puts = [
+            self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
+            for key in expiring
+        ]
+        others: dict[str | bytes, bytes]
+        others = {key: items[key] for key in items if key not in expiries and key not in failures}
+        many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
+        # Each expiring value needs its own put for its TTL. The client still batches these puts.
+        results = await asyncio.gather(many, *puts, return_exceptions=True)
+        for key, result in zip([None, *expiring], results, strict=True):
+            if isinstance(result, BatchError):
+                failures |= result.failures
+            elif isinstance(result, DynamoError) and key is not None:
+                failures[key] = result
+            elif isinstance(result, BaseException):
+                raise result
+        if failures:
+            raise BatchError(failures)
+
+
+@contextmanager
+def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
+    """If a conditional write in the block is refused, print the key's version and value as JSON.
+
+    Prints only if `as_json` is true. The ConditionFailedError is always re-raised.
+    """
+    from dynamo_ray.errors import ConditionFailedError
+
+    try:
+        yield
+    except ConditionFailedError as error:
+        if as_json:
+            render.show_json(
+                {**_value_fields(key_bytes(key), error.version, error.value), "done": False}
+            )
+        raise
+
+
+def found_as_json(key: bytes, found: ExactFound) -> dict[str, Any]:
+    seen = _value_fields(key, found.version, found.value)
+    return {**seen, "left_s": found.left_s, "found": found.found}
+
+
+def _value_fields(key: bytes, version: int, value: bytes | None) -> dict[str, Any]:
+    fields = {"value": None} if value is None else render.named("value", value)
+    return {**render.named("key", key), **fields, "version": version}

@@ -1,0 +1,76 @@
+"""The `logs` command, which prints what a member's processes have logged."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from .. import render
+from ..cluster.lifecycle import connect_ray
+from ..connect import name_of
+from ..exits import CommandError, Exit, UsageError
+from ..options import JSON, Target
+
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.logs import Logs
+
+
+def logs(
+    member: Annotated[
+        str, typer.Argument(metavar="MEMBER", help="A node or coordinator, for example n2.")
+    ],
+    target: Target,
+    as_json: bool = JSON,
+) -> None:
+    """Print the log of a node or coordinator, including that of its earlier processes.
+
+    The member may be dead, or on another machine. Members log only warnings and errors.
+    """
+    if target.address:
+        raise UsageError("logs are read through Ray; select the cluster with -c, not --address")
+    name = name_of(target)
+    found = _collect(name, member)
+    if found.processes and as_json:
+        processes = [one._asdict() for one in found.processes]
+        render.show_json({"schema": "dynamo_ray.logs/1", "member": member, "processes": processes})
+    else:
+        _show(member, found)
+    if found.unanswered:
+        raise CommandError(
+            Exit.DEGRADED,
+            f"{found.unanswered} of Ray's nodes could not be searched for logs of {member}; check"
+            " that they answer, and have this release of dynamo_ray",
+        )
+    if not found.processes:
+        others = f"there are logs of {', '.join(found.members)}"
+        earlier = "for members of an earlier release, see worker-*.err in Ray's log directory"
+        raise CommandError(
+            Exit.NOT_FOUND,
+            f"no running machine has a log of {member!r} of cluster {name}; "
+            + (others if found.members else earlier),
+        )
+
+
+def _collect(name: str, member: str) -> Logs:
+    from dynamo_ray.cluster.logs import local_logs, logs_through_ray
+    from dynamo_ray.profiles.files import load_profile, missing
+
+    profile = load_profile(name)
+    if profile and profile.ray.get("started_here"):
+        return local_logs(name, member, profile.ray["temp_dir"])
+    if address := connect_ray(profile):
+        return logs_through_ray(name, member, address)
+    unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
+    raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
+
+
+def _show(member: str, found: Logs) -> None:
+    for one in found.processes:
+        at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(one.started_ms / 1000))
+        render.show(f"{at} {member} started on {one.host} as process {one.pid}", "bold")
+        if one.omitted_bytes:
+            render.show(f"… the first {render.size(one.omitted_bytes)} are in {one.path}", "dim")
+        for line in one.text.splitlines():
+            render.show(line)

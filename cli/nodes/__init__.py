@@ -1,0 +1,5 @@
+"""The commands that change storage nodes, coordinators and the ring."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "snapshots")

@@ -1,0 +1,68 @@
+"""The `coordinator scale` command, which changes the number of coordinators."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from .. import render
+from ..cluster.lifecycle import attached
+from ..confirm import confirmed
+from ..exits import UsageError
+from ..options import JSON, Change, Target
+
+if TYPE_CHECKING:
+    from dynamo_ray.core.membership.pool import Scaling
+
+
+def scale(
+    size: Annotated[
+        str, typer.Argument(metavar="N", help="The desired number of coordinators, or `auto`.")
+    ],
+    target: Target,
+    change: Change,
+    as_json: bool = JSON,
+) -> None:
+    """Start or stop coordinators until there are N, without failing any request.
+
+    Also replaces coordinators that are permanently lost. `auto` restores the default, which on
+    several machines is one beside each node.
+    """
+    try:
+        count = size if size == "auto" else int(size)
+    except ValueError as error:
+        raise UsageError(f"{size!r} is not a number of coordinators; give N, or `auto`") from error
+    cluster = attached(target)
+    name = cluster.name
+    plan = cluster.scale_coordinators(count, dry_run=True)
+    if plan.starts or plan.ends:
+        if not confirmed(
+            change, f"scale cluster {name} to {len(plan.wanted)} coordinators: {_describe(plan)}"
+        ):
+            return
+        with render.print_logs("dynamo_ray.pool"):
+            plan = cluster.scale_coordinators(count)
+    else:
+        if not change.dry_run:
+            cluster.scale_coordinators(count)  # records whether the number is fixed
+        render.log(f"cluster {name} has {_named(plan.wanted)} already")
+    if as_json:
+        render.show_json(
+            {
+                "schema": "dynamo_ray.coordinators/1",
+                "name": name,
+                "coordinators": list(plan.wanted),
+                "started": list(plan.starts),
+                "ended": list(plan.ends),
+            }
+        )
+
+
+def _describe(plan: Scaling) -> str:
+    parts = ("start", plan.starts), ("end", plan.ends)
+    return "; ".join(f"{verb} {_named(names)}" for verb, names in parts if names)
+
+
+def _named(names: tuple[str, ...]) -> str:
+    return ", ".join(names)

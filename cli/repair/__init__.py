@@ -1,0 +1,1 @@
+"""The commands for backups, and those that verify and repair data."""

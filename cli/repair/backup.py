@@ -1,0 +1,267 @@
+"""The `backup` commands, which create, list, verify and restore backups of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from .. import render
+from ..cluster.lifecycle import NAME, check_identity, connect_ray
+from ..confirm import UNCHANGED, confirmed
+from ..connect import connected, name_of
+from ..exits import CommandError, Exit
+from ..options import EMPTY, JSON, Change, Target, flag, key_bytes, option
+
+if TYPE_CHECKING:
+    from dynamo_ray.admin.backup import Backup, Listed
+    from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+
+OVERWRITING = (
+    "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
+    " that were created later stay"
+)
+WAY_BACK = "--overwrite, and --prefix to select keys"
+# The wording for each field of RestoreCounts: after a restore, and in a dry run.
+OUTCOMES = {
+    "restored": ("restored", "to restore"),
+    "overwritten": ("overwritten", "to overwrite"),
+    "present": ("there already",) * 2,
+    "stay_deleted": ("deleted since and still deleted", "deleted since and to stay deleted"),
+    "keep_newer": ("left with a newer value", "to keep a newer value"),
+    "merged": ("merged with a concurrent value", "to merge with a concurrent value"),
+    "deleted": ("deleted", "to delete"),
+    "without_value": ("deleted or expired in the backup",) * 2,
+    "only_in_cluster": ("not in the backup and kept",) * 2,
+}
+
+FolderUri = Annotated[
+    str,
+    typer.Argument(metavar="URI", help="The backup folder: a path, or an s3:// or gs:// URI."),
+]
+BackupUri = Annotated[
+    str,
+    typer.Argument(
+        metavar="URI/NAME",
+        help="The backup folder, followed by a backup's name as shown by `backup list`.",
+    ),
+]
+
+
+async def create(
+    uri: FolderUri,
+    target: Target,
+    no_exact: bool = flag("Skip exact keys, for example because some are unavailable."),
+    as_json: bool = JSON,
+) -> None:
+    """Back up a running cluster into a new folder under URI.
+
+    The backup contains every write that W nodes acknowledged before the backup began. If W or more
+    nodes do not respond, all copies of a write could be on those nodes, so the command fails with
+    exit code 4. It also fails if some exact keys cannot be read from a majority of their owners.
+    """
+    import dynamo_ray
+    from dynamo_ray.admin.backup import backup_in
+    from dynamo_ray.admin.backup import create as write_backup
+
+    async with connected(target, members_only=True) as connection:
+        with _Bar("backing up", 1) as bar:
+            result = await write_backup(
+                connection.client.session,
+                connection.credentials,
+                uri,
+                dynamo_ray.__version__,
+                bar.draw,
+                exact=not no_exact,
+            )
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.backup/1", **_backup_as_json(result)})
+    else:
+        render.show(backup_in(uri, result.name))
+    missing = result.origin.missing
+    render.log(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
+    if missing:
+        render.log(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
+    if result.exact_lost:
+        lost = f"{len(result.exact_lost):,} partitions"
+        render.log(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
+
+
+def show_list(uri: Annotated[FolderUri, EMPTY], as_json: bool = JSON) -> None:
+    """List the backups under URI. Only their manifests are read."""
+    from dynamo_ray.admin.backup import listing
+
+    found = listing(uri)
+    if as_json:
+        backups = [
+            {"name": one.name, "state": one.state, "problem": one.problem}
+            | (_backup_as_json(one.backup) if one.backup else {})
+            for one in found
+        ]
+        render.show_json({"schema": "dynamo_ray.backups/1", "uri": uri, "backups": backups})
+        return
+    heads = ["name", "state", "cluster", "made", "keys", "bytes", "exact keys"]
+    rows = [_row(one) for one in found]
+    if not any(one.backup and one.backup.exact_keys for one in found):
+        heads, rows = heads[:-1], [row[:-1] for row in rows]
+    # The name contains the cluster and the time, so a narrow terminal can do without these columns.
+    for line in render.table(heads, rows, frozenset({4, 5, 6}), spare=(2, 3)):
+        render.show(line)
+
+
+def verify(backup: BackupUri, as_json: bool = JSON) -> None:
+    """Check a backup for damage, without restoring it.
+
+    Verifies the checksums, and that each key is well-formed and stored under the right partition.
+    If any files are damaged, lists them and exits with code 9.
+    """
+    from dynamo_ray.admin.backup import opened
+    from dynamo_ray.admin.backup import verify as check
+
+    folder, found = opened(backup)
+    with _Bar("verifying", 1) as bar:
+        damaged = check(folder, found, bar.draw)
+    if as_json:
+        fields = {
+            "schema": "dynamo_ray.backup.verify/1",
+            **_backup_as_json(found),
+            "damaged": damaged,
+        }
+        render.show_json(fields)
+    for path, problem in damaged.items():
+        render.log(f"{path}: {problem}", "red")
+    if damaged:
+        text = f"{len(damaged)} of {len(found.files)} files are damaged; use another backup"
+        raise CommandError(Exit.DEGRADED, text)
+    render.log(f"{found.name} is sound: {_sizes(found)}")
+
+
+async def restore(
+    backup: BackupUri,
+    target: Target,
+    change: Change,
+    name: str | None = NAME,
+    overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
+    prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),
+    as_json: bool = JSON,
+) -> None:
+    """Restore a backup into a running cluster, which may have a different number of nodes.
+
+    By default the backup is merged: newer values are kept, deleted keys stay deleted, and the
+    report counts both. To undo a mistake, add --overwrite. Keys that were created after the backup
+    stay in either case. The whole backup is verified before anything is written. Requires access
+    to the Ray cluster.
+
+    Exits with code 9 if some nodes did not store their restored copies. In that case, run the
+    restore again, or wait for automatic repair.
+    """
+    from dynamo_ray.admin.backup import opened
+    from dynamo_ray.admin.restore import restore as run_restore
+    from dynamo_ray.admin.restore_selection import described
+
+    folder, found = await asyncio.to_thread(opened, backup)
+    name = name or name_of(target)
+    keys = f"the keys that begin with {prefix!r} from " if prefix else ""
+    how = OVERWRITING if overwrite else "by merging"
+    plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
+    start = key_bytes(prefix or "")
+    if start:
+        selection, warning = await asyncio.to_thread(described, folder, found, start)
+        render.log(selection)
+        if warning:
+            render.log(warning, "yellow")
+    if found.exact_lost:
+        plan += "; the backup lacks some exact keys"
+    if change.dry_run:
+        render.log(f"{plan}; comparing")
+    elif not confirmed(change, plan):
+        return
+    internals = await asyncio.to_thread(internals_of, name)
+    with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
+        done = await run_restore(
+            internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start
+        )
+    if as_json:
+        fields = {"schema": "dynamo_ray.backup.restore/1", "backup": found.name, "cluster": name}
+        asked = {"dry_run": change.dry_run, "overwrite": overwrite, "prefix": prefix or ""}
+        render.show_json({**fields, **asked, **done.to_dict(), "advice": done.advice(WAY_BACK)})
+    _report(name, found, done)
+    if prefix and not done.selected:
+        text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
+        raise CommandError(Exit.NOT_FOUND, f"{text}; check the prefix, or use another backup")
+
+
+def internals_of(name: str) -> ClusterInternals:
+    from dynamo_ray.cluster.lifecycle import internals
+    from dynamo_ray.profiles.files import load_profile
+
+    profile = load_profile(name)
+    address = connect_ray(profile)
+    found = internals(name, address)
+    check_identity(found.charter, name, profile, address)
+    return found
+
+
+def _report(name: str, backup: Backup, done: RestoreResult) -> None:
+    is_dry_run = done.comparison is not None
+    kinds = {"keys": done.ordinary, "shared values": done.shared}
+    kinds |= {"exact keys": done.exact.counts} if done.exact else {}
+    for kind, counts in kinds.items():
+        numbers = {OUTCOMES[what][is_dry_run]: n for what, n in asdict(counts).items() if n}
+        if numbers:
+            told = ", ".join(f"{count:,} {what}" for what, count in numbers.items())
+            render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
+    if advice := done.advice(WAY_BACK):
+        render.log(advice, "yellow")
+    if is_dry_run:
+        render.log(UNCHANGED)
+    elif not advice and not done.behind and done.selected:
+        render.log(f"restored {backup.name} into {name}", "green")
+    if done.behind:
+        raise CommandError(
+            Exit.DEGRADED,
+            f"{', '.join(done.behind)} did not accept all restored copies from backup "
+            f"{backup.name}, so some keys have too few replicas; wait for automatic repair, or "
+            "run the restore again",
+        )
+
+
+def _backup_as_json(backup: Backup) -> dict[str, Any]:
+    return {
+        "name": backup.name,
+        "bytes": backup.bytes,
+        **asdict(backup.counts),
+        "exact_keys": backup.exact_keys,
+        "exact_lost": backup.exact_lost,
+        "exact_skipped": backup.exact_skipped,
+        "origin": asdict(backup.origin),
+    }
+
+
+def _row(one: Listed) -> tuple[str, ...]:
+    if one.backup is None:
+        return (one.name, one.state, "", "", "", "", "")
+    origin = one.backup.origin
+    created = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(origin.created_ms / 1000))
+    keys, size = f"{one.backup.counts.keys:,}", render.size(one.backup.bytes)
+    exact = f"{one.backup.exact_keys:,}"
+    return (one.name, one.state, origin.cluster, created, keys, size, exact)
+
+
+def _sizes(backup: Backup) -> str:
+    counts = backup.counts
+    exact = f"{backup.exact_keys:,} exact keys, " if backup.exact_keys else ""
+    exact += "made without exact keys, " * backup.exact_skipped
+    return (
+        f"{counts.keys:,} keys, {counts.values:,} values, {counts.tombstones:,} tombstones, {exact}"
+        f"{render.size(backup.bytes)}"
+    )
+
+
+class _Bar(render.Progress):
+    def draw(self, done: int, total: int, keys: int, size: int) -> None:
+        rate = keys / max(self.seconds, 1e-3)
+        self.at(done / max(1, total), f"{keys:,} keys, {render.size(size)}, {rate:,.0f} keys/s")

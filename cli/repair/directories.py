@@ -1,0 +1,296 @@
+"""The `data` commands (inspect, verify, repair), which work on the directories of stopped nodes."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from .. import render
+from ..confirm import confirmed
+from ..exits import Exit
+from ..options import EMPTY, JSON, Change
+
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.offline import DirectoryCheck, DirectorySummary, FileChange, NodeDir
+
+PARTITIONS_SHOWN = 12
+NAMES_SHOWN = 4
+
+Directory = Annotated[
+    Path, typer.Argument(metavar="DIR", help="The data directory of a node or a cluster.")
+]
+
+
+def inspect(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
+    """Summarise the data directory DIR: node identity, log, snapshot and amount of data."""
+    from dynamo_ray.cluster import offline
+
+    summaries = [offline.inspect(place) for place in offline.node_dirs(folder) if place.is_there]
+    if as_json:
+        nodes = [_summary_as_json(summary) for summary in summaries]
+        render.show_json({"schema": "dynamo_ray.data_inspect/1", "nodes": nodes})
+        return
+    for summary in summaries:
+        _show_summary(summary)
+
+
+def _summary_as_json(summary: DirectorySummary) -> dict[str, Any]:
+    identity, found = summary.examined.identity, summary.examined.found
+    return {
+        "directory": str(summary.place.folder),
+        "used_by": summary.used_by or None,
+        "cluster_id": identity.cluster_id.hex(),
+        "node_id": identity.node_id.hex(),
+        "name": identity.name,
+        "format": summary.format,
+        "partitions": identity.partitions,
+        "durability": identity.durability,
+        "created_ms": identity.created_ms,
+        "incarnation": identity.incarnation.hex(),
+        "incarnation_ms": _incarnation_ms(identity.incarnation),
+        "doubted": sorted(found.doubted),
+        "log": [asdict(one) for one in summary.segments],
+        "snapshot": _snapshot_as_json(summary),
+        "counts": {**_counts(summary), "hints": _hints(summary)},
+        "exact": {"keys": summary.exact_keys, "doubted": sorted(summary.exact.doubted)},
+        "quarantine": [{"name": name, "bytes": size} for name, size in summary.quarantined],
+        "damages": len(summary.damages),
+        "notes": found.notes,
+    }
+
+
+def _counts(summary: DirectorySummary) -> dict[str, int]:
+    counts = summary.counts
+    shared, unfolded = _count_shared(summary)
+    return {
+        "keys": counts.keys,
+        "values": counts.values,
+        "tombstones": counts.tombstones,
+        "siblings": counts.siblings - unfolded,
+        "shared": shared,
+        "expired": counts.expired,
+        "bytes": counts.size,
+    }
+
+
+def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
+    """Count the keys that hold only a shared value, and those of them with several siblings."""
+    from dynamo_ray.core.versions.version import Kind, decode
+    from dynamo_ray.crdt.logic.header import MAGIC, is_shared
+
+    shared = unfolded = 0
+    for states in summary.examined.found.maps:
+        for _, state in states.items():
+            if MAGIC in state:
+                values = [one.payload for one in decode(state).versions if one.kind == Kind.VALUE]
+                if values and all(map(is_shared, values)):
+                    shared += 1
+                    unfolded += len(values) > 1
+    return shared, unfolded
+
+
+def _hints(summary: DirectorySummary) -> dict[str, int]:
+    names = summary.place.names()
+    return {names.get(owner, owner.hex()): n for owner, n in sorted(summary.counts.hints.items())}
+
+
+def _snapshot_as_json(summary: DirectorySummary) -> dict[str, Any] | None:
+    generation = summary.examined.found.generation
+    if generation is None:
+        return None
+    return {
+        "number": generation.number,
+        "position": generation.position,
+        "files": len(generation.files),
+        "records": sum(seal.records for seal in generation.files.values()),
+        "bytes": summary.snapshot_bytes,
+        "age_ms": summary.snapshot_age_ms,
+    }
+
+
+def _show_summary(summary: DirectorySummary) -> None:
+    identity, found = summary.examined.identity, summary.examined.found
+    render.show(f"{summary.place.folder}   node {identity.name}   {_state(summary)}", "bold")
+    ids = f"{identity.node_id.hex()} of cluster {identity.cluster_id.hex()}"
+    since = _time(_incarnation_ms(identity.incarnation))
+    exact_doubted = _listed(summary.exact.doubted, identity.partitions)
+    rows = [
+        ("node", f"{ids}, format {summary.format}, {identity.partitions} partitions"),
+        ("last start", f"{since}, {identity.durability or '-'}"),
+        ("doubted", _listed(found.doubted, identity.partitions)),
+        ("holds", ", ".join(f"{n:,} {what}" for what, n in _counts(summary).items())),
+        ("hints", ", ".join(f"{n:,} for {who}" for who, n in _hints(summary).items()) or "none"),
+        ("exact keys", f"{summary.exact_keys:,} keys, doubted: {exact_doubted}"),
+        ("snapshot", _describe_snapshot(summary)),
+    ]
+    for one in summary.segments:
+        span = f"positions {one.first:,} to {one.last:,}" if one.frames else "empty"
+        rows.append(
+            ("log", f"{one.number:>6}  {render.size(one.size):>8}  {one.frames:,} frames, {span}")
+        )
+    rows.append(("quarantine", _describe_quarantine(summary.quarantined)))
+    for what, text in rows:
+        render.show(f"  {what:<10} {text}")
+
+
+def _describe_quarantine(files: list[tuple[str, int]]) -> str:
+    if not files:
+        return "empty"
+    names = ", ".join(name for name, _ in files[:NAMES_SHOWN])
+    more = f" and {len(files) - NAMES_SHOWN} more" if len(files) > NAMES_SHOWN else ""
+    return f"{names}{more}; {render.size(sum(size for _, size in files))}"
+
+
+def _state(summary: DirectorySummary) -> str:
+    if summary.used_by:
+        return "IN USE: the numbers may change"
+    damages = len(summary.damages)
+    return f"damaged in {damages} place(s); see `data verify`" if damages else "not in use"
+
+
+def _describe_snapshot(summary: DirectorySummary) -> str:
+    snapshot = _snapshot_as_json(summary)
+    if snapshot is None:
+        return "none"
+    age = (snapshot["age_ms"] or 0) / 1000
+    return (
+        f"{snapshot['number']}, up to position {snapshot['position']:,}: "
+        f"{snapshot['records']:,} records in {snapshot['files']} files, "
+        f"{render.size(snapshot['bytes'])}, {age:,.0f} s old"
+    )
+
+
+def _incarnation_ms(incarnation: bytes) -> int | None:
+    return int.from_bytes(incarnation[:6], "big") if incarnation else None
+
+
+def _time(ms: int | None) -> str:
+    if ms is None:
+        return "never"
+    try:
+        return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    except (OverflowError, ValueError):
+        return f"{ms} ms after 1970"
+
+
+def _listed(partitions: frozenset[int], total: int) -> str:
+    if not partitions:
+        return "nothing"
+    if len(partitions) == total:
+        return "everything"
+    shown = ", ".join(map(str, sorted(partitions)[:PARTITIONS_SHOWN]))
+    more = len(partitions) - PARTITIONS_SHOWN
+    return f"partitions {shown}" + (f" and {more} more" if more > 0 else "")
+
+
+def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
+    """Check all checksums and key states in DIR. Exits with code 9 if anything is damaged."""
+    from dynamo_ray.cluster import offline
+
+    verdicts = []
+    for place in offline.node_dirs(folder):
+        render.log(f"reading {place.folder} …", "dim")
+        verdicts.append(offline.verify(place))
+    if as_json:
+        nodes = [_verdict_as_json(verdict) for verdict in verdicts]
+        render.show_json({"schema": "dynamo_ray.data_verify/1", "nodes": nodes})
+    else:
+        for verdict in verdicts:
+            _show_verdict(verdict)
+    if not all(verdict.is_clean for verdict in verdicts):
+        command = f"dynamo-ray data repair {shlex.quote(str(folder))}"
+        render.log(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
+    _exit_if_damaged(verdicts)
+
+
+def _exit_if_damaged(verdicts: list[DirectoryCheck]) -> None:
+    if not all(verdict.is_clean for verdict in verdicts):
+        raise SystemExit(Exit.DEGRADED)
+
+
+def _verdict_as_json(verdict: DirectoryCheck) -> dict[str, Any]:
+    return {
+        "directory": str(verdict.place.folder),
+        "clean": verdict.is_clean,
+        "refused": verdict.refused or None,
+        "damages": [{**one._asdict(), "at_a_start": one.consequence} for one in verdict.damages],
+        "torn_bytes": verdict.torn_bytes,
+        "doubted": verdict.doubted,
+        "records": verdict.records,
+        "notes": verdict.notes,
+        "strangers": verdict.strangers,
+    }
+
+
+def _show_verdict(verdict: DirectoryCheck) -> None:
+    state = "clean" if verdict.is_clean else f"damaged in {len(verdict.damages)} place(s)"
+    style = "green" if verdict.is_clean else "red"
+    render.show(f"{verdict.place.folder}: {state}, {verdict.records:,} records read", style)
+    for one in verdict.damages:
+        where = f"{one.path} at {one.start}..{one.end}" if one.end else one.path
+        render.show(f"  {where}: {one.what}")
+        render.show(f"    at a start {one.consequence}")
+    reported = {one.what for one in verdict.damages}
+    for note in verdict.notes:
+        if note not in reported:
+            render.show(f"  {note}", "dim")
+    if verdict.doubted and verdict.is_clean:
+        render.show(f"  {verdict.doubted} partitions wait to be compared with the other owners")
+    for name in verdict.strangers:
+        render.show(f"  {name} does not belong to a node, and is ignored", "dim")
+
+
+def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
+    """Repair the damaged files in DIR, as the node would do at startup.
+
+    All readable records are kept. Damaged data is moved to `quarantine/`.
+    """
+    from dynamo_ray.cluster import offline
+
+    damaged = [v.place for v in map(offline.verify, offline.node_dirs(folder)) if v.wants_repair]
+    if not damaged:
+        render.log("nothing to repair")
+        return _show_repaired([], {}, as_json)
+    plans = {place: offline.plan(place) for place in damaged}
+    lines = [line for place, acts in plans.items() for line in _lines(place, acts)]
+    proceed = confirmed(change, "\n".join(lines))
+    verdicts = [offline.repair(place) for place in damaged] if proceed else []
+    _show_repaired(verdicts, plans, as_json)
+    _exit_if_damaged(verdicts)
+
+
+def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
+    groups: dict[str, list[FileChange]] = {}
+    for act in acts:
+        folder = act.path.rpartition("/")[0]
+        is_snapshot = "snap-" in folder
+        label = f"{act.verb:<6} {folder}/" if is_snapshot else f"{act.verb:<6} {act.path}"
+        if act.to:
+            label += f" to {act.to.rpartition('/')[0]}/" if is_snapshot else f" to {act.to}"
+        groups.setdefault(label, []).append(act)
+    lines = [f"repair {place.folder}:"]
+    for label, group in groups.items():
+        files = f"  {len(group)} files" if len(group) > 1 else ""
+        size = sum(act.size for act in group)
+        lines.append(f"  {label}{files}{f'  {render.size(size)}' if size else ''}")
+    return lines
+
+
+def _show_repaired(
+    verdicts: list[DirectoryCheck], plans: dict[NodeDir, list[FileChange]], as_json: bool
+) -> None:
+    if as_json:
+        nodes = [
+            {"directory": str(place.folder), "acts": [act._asdict() for act in acts]}
+            for place, acts in plans.items()
+        ]
+        left = [_verdict_as_json(verdict) for verdict in verdicts]
+        render.show_json({"schema": "dynamo_ray.data_repair/1", "nodes": nodes, "verified": left})
+        return
+    for verdict in verdicts:
+        _show_verdict(verdict)

@@ -1,0 +1,243 @@
+"""The `verify` and `repair` commands, which find and fix differences between replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from .. import render
+from ..cluster.lifecycle import NAME
+from ..confirm import confirmed
+from ..connect import Connection, connected, name_of
+from ..exits import CommandError, Exit, UsageError
+from ..options import JSON, Change, Target, option
+from .backup import internals_of
+
+if TYPE_CHECKING:
+    from dynamo_ray.admin.repair import RepairResult
+    from dynamo_ray.admin.status import NodeStatus
+    from dynamo_ray.admin.verify import Difference, VerifyResult
+    from dynamo_ray.admin.votes import VoteComparison
+
+EXAMPLES_SHOWN = 3
+
+PARTITION = option(
+    "Process only this partition. Use `dynamo-ray where KEY` to find it.", metavar="N", min=0
+)
+
+
+async def repair_run(
+    target: Target, partition: int | None = PARTITION, as_json: bool = JSON
+) -> None:
+    """Run anti-entropy repair on all replicas now, and wait until it has finished.
+
+    Exits with code 9 if some replicas could not be compared.
+    """
+    from dynamo_ray.admin.repair import repair
+
+    def moved(left: int, total: int, keys: int) -> None:
+        done = 1 - left / total if total else 1.0
+        bar.at(done, f"{total - left:,} of {total:,} comparisons, {keys:,} keys exchanged")
+
+    async with connected(target, members_only=True) as connection:
+        _check_partition(connection, partition)
+        session, credentials = connection.client.session, connection.credentials
+        with render.Progress("comparing", 1.0) as bar:
+            done = await repair(session, credentials, partition, moved)
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.repair/1", **done.to_dict()})
+    else:
+        _show_repaired(done)
+    if not done.is_whole:
+        raise SystemExit(Exit.DEGRADED)
+
+
+def _show_repaired(done: RepairResult) -> None:
+    heads = ("NODE", "COMPARISONS", "IN", "OUT", "BYTES")
+    rows = [
+        (
+            node.name,
+            f"{node.comparisons:,}",
+            f"{node.keys_received:,}",
+            f"{node.keys_sent:,}",
+            render.size(node.bytes),
+        )
+        for node in done.nodes
+    ]
+    render.show_table(heads, rows, right=(1, 2, 3, 4))
+    for node in done.nodes:
+        if node.silent:
+            render.warn(f"{node.name} stopped answering before the repair ended")
+        if node.failed:
+            render.warn(f"{node.failed:,} comparisons of {node.name} failed; run it again")
+        if node.left_out:
+            render.warn(
+                f"{node.name} could not reach {' '.join(node.left_out)}"
+                "; their copies are compared when they are back"
+            )
+
+
+async def accept_loss(
+    target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
+) -> None:
+    """Make exact keys available again after a majority of their owners lost their data.
+
+    Requests for such keys fail until you run this command. Afterwards, each key has the latest
+    value that any of its owners still holds, so acknowledged writes may be lost. All nodes must be
+    up, and the Ray cluster must be reachable.
+    """
+    from dynamo_ray.admin.votes import accept_losses, losses
+
+    name = name or name_of(target)
+    inside = await asyncio.to_thread(internals_of, name)
+    found = await losses(inside)
+    if found.away:
+        nodes = " ".join(found.away)
+        raise CommandError(
+            Exit.REFUSED,
+            f"cannot reach {nodes}, which may hold values that no other node has; restart or "
+            "replace the unreachable nodes first (nothing was changed)",
+        )
+    if found.lacking:
+        nodes = ", ".join(f"{node} ({count})" for node, count in found.lacking.items())
+        plan = (
+            "accept the loss of votes on exact keys at these nodes (with the number of "
+            f"partitions): {nodes}"
+        )
+        if not confirmed(change, plan):
+            return
+        found = await accept_losses(inside)
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.losses/1", **found.to_dict()})
+    elif found.lacking:
+        render.warn(f"{' '.join(found.lacking)} still lack votes; run it again")
+    else:
+        render.show("every owner votes on exact keys")
+    if found.lacking:
+        raise SystemExit(Exit.DEGRADED)
+
+
+async def repair_status(target: Target, as_json: bool = JSON) -> None:
+    """Show the progress of replica repair (anti-entropy) on each node."""
+    async with connected(target, members_only=True) as connection:
+        status = await connection.status()
+    if as_json:
+        nodes = [{"name": one.name, "state": one.state, **one.repair} for one in status.nodes]
+        render.show_json({"schema": "dynamo_ray.repair_status/1", "nodes": nodes})
+        return
+    heads = ("NODE", "STATE", "ROUND", "RUNNING", "ASKED FOR", "COMPARISONS", "RECEIVED", "SENT")
+    rows = [_status_row(one) for one in status.nodes]
+    render.show_table((*heads, "BYTES"), rows, right=range(2, 9), spare=(3, 4, 5))
+
+
+def _status_row(node: NodeStatus) -> tuple[str, ...]:
+    stats = node.repair
+    if not stats:
+        return (node.name, node.state, *["-"] * 7)
+    round_s = stats["round_s"]
+    return (
+        node.name,
+        node.state,
+        "-" if round_s is None else f"{round_s:,.0f} s",
+        "-" if stats["running"] is None else f"p{stats['running']}",
+        f"{stats['demanded']:,}",
+        f"{stats['comparisons']:,}",
+        f"{stats['keys_received']:,}",
+        f"{stats['keys_sent']:,}",
+        render.size(stats["bytes"]),
+    )
+
+
+async def verify(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
+    """Compare the replicas of all keys, and show where they differ.
+
+    For exact keys, also checks that every owner is able to vote, and that a majority of owners
+    holds the same value. Exits with code 9 if a check fails or a replica cannot be read.
+    """
+    from dynamo_ray.admin.verify import verify as compare
+    from dynamo_ray.admin.votes import compare as compare_votes
+
+    def moved(done: int, total: int) -> None:
+        bar.at(done / total, f"{done:,} of {total:,} partitions")
+
+    partitions = None if partition is None else [partition]
+    async with connected(target, members_only=True) as connection:
+        _check_partition(connection, partition)
+        session, credentials = connection.client.session, connection.credentials
+        with render.Progress("verifying", 1.0) as bar:
+            found = await compare(session, credentials, partitions, moved)
+            votes = await compare_votes(session, credentials, partitions)
+    if as_json:
+        exact = votes.to_dict()
+        exact["examples"] = [render.named("key", key) for key in votes.examples]
+        render.show_json({**_verified_as_json(found), "exact": exact})
+    else:
+        _show_verified(found)
+        _show_votes(votes)
+    if not (found.are_equal and votes.is_whole):
+        raise SystemExit(Exit.DEGRADED)
+
+
+def _verified_as_json(found: VerifyResult) -> dict[str, Any]:
+    shown = found.to_dict()
+    for difference in shown["differences"]:
+        difference["examples"] = [render.named("key", key) for key in difference["examples"]]
+    return {"schema": "dynamo_ray.verify/1", **shown}
+
+
+def _show_verified(found: VerifyResult) -> None:
+    if found.differences:
+        heads = ("PARTITION", "KEYS DIFFER", "LACKING", "FOR EXAMPLE", *[""] * (EXAMPLES_SHOWN - 1))
+        rows = [_difference_row(one) for one in found.differences]
+        render.show_table(heads, rows, right=(0, 1), spare=range(len(heads) - 1, 2, -1))
+    differing = sum(one.keys for one in found.differences)
+    render.show(
+        f"{found.partitions:,} partitions compared: "
+        + (f"{differing:,} keys differ" if differing else "all copies that were read are equal")
+    )
+    for names, partitions in _by_owners(found.unread).items():
+        render.warn(f"{names} did not send their copies of {partitions:,} partitions")
+    for names, partitions in _by_owners(found.doubted).items():
+        render.warn(
+            f"{names} cannot prove that {partitions:,} partitions are complete; they are being "
+            "compared"
+        )
+    if found.differences:
+        render.log("`dynamo-ray repair run` compares and repairs them now", "dim")
+
+
+def _show_votes(votes: VoteComparison) -> None:
+    if votes.keys:
+        same = votes.keys - votes.split
+        render.show(f"{same:,} of {votes.keys:,} exact keys are the same at a majority of owners")
+    if votes.split:
+        examples = ", ".join(render.preview(key, 20) for key in votes.examples[:EXAMPLES_SHOWN])
+        render.warn(f"the others, for example {examples}, become the same at their next read")
+    for names, partitions in _by_owners(votes.lacking).items():
+        render.warn(f"{names} did not vote on exact keys of {partitions:,} partitions")
+    if votes.short:
+        render.warn(
+            f"exact keys of {len(votes.short):,} partitions can be neither read nor written"
+            ": too few of their owners vote"
+        )
+
+
+def _difference_row(one: Difference) -> tuple[str, ...]:
+    lacking = " ".join(f"{name}:{count:,}" for name, count in one.lacking.items() if count)
+    examples = [render.preview(key, 20) for key in one.examples[:EXAMPLES_SHOWN]]
+    examples += [""] * (EXAMPLES_SHOWN - len(examples))
+    return str(one.partition), f"{one.keys:,}", lacking or "-", *examples
+
+
+def _by_owners(where: dict[int, list[str]]) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for names in where.values():
+        text = " ".join(sorted(names))
+        counts[text] = counts.get(text, 0) + 1
+    return counts
+
+
+def _check_partition(connection: Connection, partition: int | None) -> None:
+    q = connection.client.session.charter.settings.partitions
+    if partition is not None and partition >= q:
+        raise UsageError(f"--partition must be between 0 and {q - 1}, not {partition}")

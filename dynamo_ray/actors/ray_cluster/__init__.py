@@ -1,0 +1,1 @@
+"""The Ray cluster itself: starting one, choosing one, connecting, and listing its machines."""

@@ -1,0 +1,35 @@
+"""Suppresses two Ray warnings that would mislead a user who starts a cluster.
+
+One appears when a member dies, and suggests the out-of-memory killer as the cause. It is needless,
+because Ray restarts the member and clients are unaffected. The other warns of many worker processes
+on a small machine, which is normal because each member is a process.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from dynamo_ray.ray_compat import ray_internals
+
+_DIED = re.compile(r"A worker died or was killed .*?Worker PID: (\d+)", re.DOTALL)
+_MANY = re.compile(r"^WARNING: \d+ PYTHON worker processes have been started on node")
+_members: set[int] = set()
+
+
+class _SkipPattern:
+    def __init__(self, before: Any) -> None:
+        self._before = before
+
+    def search(self, line: str) -> Any:
+        died = _DIED.search(line)
+        if died and int(died[1]) in _members:
+            return died
+        return _MANY.search(line) or (self._before.search(line) if self._before else None)
+
+
+def expect_members(pids: Iterable[int] = ()) -> None:
+    """Hide Ray's warnings about too many worker processes, and about the death of these pids."""
+    _members.update(pids)
+    ray_internals.filter_messages(_SkipPattern)

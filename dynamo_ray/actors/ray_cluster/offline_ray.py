@@ -1,0 +1,46 @@
+"""Starts Ray without the requests that it would send beyond this machine.
+
+Ray has no setting that stops them, so this module replaces the two functions that lead to them, in
+the process that starts a Ray node. Run as a script, it is the `ray` command with those changes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from typing import Any
+
+# -P keeps this folder, whose modules could hide others, out of sys.path.
+RAY_COMMAND = (sys.executable, "-P", __file__)
+"""Use this command in place of `ray`."""
+
+
+@contextmanager
+def offline(has_dashboard: bool = False) -> Iterator[None]:
+    """Keep a Ray node that is started in the block from contacting other machines.
+
+    The node has no labels for the type and topology of TPUs. With `has_dashboard`, Ray's API server
+    runs, and sends its requests.
+    """
+    with ExitStack() as block:
+        _ray_internals().stay_offline(block, has_dashboard)
+        yield
+
+
+def _ray_internals() -> Any:
+    """Load ray_internals.py by its path, because sys.path may have another release, or none."""
+    import ray  # noqa: F401 (ray_internals does not load it)
+
+    path = Path(__file__).parents[2] / "ray_compat/ray_internals.py"
+    spec = spec_from_file_location("ray_internals", path)
+    assert spec is not None and spec.loader is not None
+    spec.loader.exec_module(module := module_from_spec(spec))
+    return module
+
+
+if __name__ == "__main__":
+    with offline():
+        _ray_internals().command_line()(prog_name="ray")

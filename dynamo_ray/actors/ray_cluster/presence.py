@@ -1,0 +1,165 @@
+"""Finds out which machines Ray has, which of them it drains, and which it cannot reach.
+
+With the settings of cluster.yaml, Ray lists a silent machine as alive for 15 minutes. So a task on
+Ray's head tries to connect to each machine that is in doubt.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from math import inf
+from typing import Any
+
+import ray
+
+from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors.disk_names import name_prefix
+from dynamo_ray.actors.fleet import NODE, ClusterInfo
+from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, TASK_S
+from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.ray_compat.ray_internals import draining_nodes
+
+REPROBE_S = 15.0
+RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by id
+
+
+class Presence:
+    """Remembers the machine of each Ray node, so that a cluster without changes runs no tasks."""
+
+    def __init__(self) -> None:
+        self._machines: dict[str, Machine] = {}
+        self._answers: dict[str, bool] = {}
+        self._probed_at = -inf
+        self._recycled: set[str] = set()  # Ray nodes whose expected disks are in use elsewhere
+
+    def look(
+        self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
+    ) -> tuple[dict[str, Machine], set[str], set[str]]:
+        """Return the fields `machines`, `draining` and `without_disk` of an Observation."""
+        alive = _alive()
+        draining = {*draining_nodes()}
+        expected = _expected_disks(info, members, alive) if info.spread_dir else {}
+        to_name = (alive.keys() - expected.keys()) | self._recycled
+        known = self._identify(info, members, alive, draining, to_name)
+        unnamed = {one: disks for one, disks in expected.items() if one not in known}
+        sought = {disk for disks in unnamed.values() for disk in disks}
+        doubted = [one for one, m in known.items() if m.name in sought or is_in_doubt(m.name)]
+        silent = self._silent(alive, [*doubted, *unnamed])
+        present = {one: machine for one, machine in known.items() if one not in silent}
+        machines = {machine.name: machine for machine in present.values()}
+        staying = {machine.name for one, machine in present.items() if one not in draining}
+        in_use = {disk for disk in sought if disk in machines and not is_in_doubt(disk)}
+        self._recycled = {one for one, disks in unnamed.items() if disks <= in_use}
+        reached = {disk for one in unnamed.keys() - silent for disk in unnamed[one]}
+        return machines, machines.keys() - staying, reached - in_use
+
+    def _identify(
+        self,
+        info: ClusterInfo,
+        members: Sequence[Member],
+        alive: RayNodes,
+        draining: set[str],
+        to_name: set[str],
+    ) -> dict[str, Machine]:
+        new = (alive[one] for one in alive.keys() - self._machines.keys() - draining)
+        if not self._machines or any(_may_hold_data(node, info) for node in new):
+            if info.spread_dir:
+                found = placement.spread_machines(info.spread_dir, only=to_name)
+                found = placement.try_to_name(info.spread_dir, found)
+            else:
+                found = fleet.known_machines(info)
+            self._machines |= {one: m for m in found for one in m.ray_nodes}
+        self._machines = {one: m for one, m in self._machines.items() if one in alive}
+        known, names = dict(self._machines), {machine.name for machine in self._machines.values()}
+        # A Ray node that is draining, or cut off from this process only, has answered no probe.
+        for member in (one for one in members if one.machine not in names):
+            ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
+            if info.spread_dir:
+                with suppress(ClusterNotFoundError):
+                    ids = placement.ray_nodes_of(fleet.find(info.charter.name, NODE, member.name))
+            known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
+        return known
+
+    def _silent(self, alive: RayNodes, ids: Sequence[str]) -> set[str]:
+        if {*ids} != {*self._answers} or time.monotonic() - self._probed_at > REPROBE_S:
+            self._answers = probe_from_head(alive, ids) if ids else {}
+            self._probed_at = time.monotonic()
+        return {one for one in ids if not self._answers[one]}
+
+
+def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Machine]:
+    """Return the machines on which a command may start a node. Writes nothing.
+
+    An empty directory is no new disk where the missing disk of one of `staying` is expected.
+    """
+    known = fleet.known_machines(info)
+    if not info.spread_dir:
+        return known
+    alive, found = _alive(), {machine.name for machine in known}
+    expected = _expected_disks(info, staying, alive)
+    unmounted = {one for one, disks in expected.items() if disks - found}
+    return placement.spread_machines(info.spread_dir, only=alive.keys() - unmounted)
+
+
+def _alive() -> RayNodes:
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    return {node["NodeID"]: node for node in nodes if node["Alive"]}
+
+
+def _expected_disks(
+    info: ClusterInfo, members: Sequence[Member], alive: RayNodes
+) -> dict[str, set[str]]:
+    """Return {Ray node id: the disks that were the only ones with its address or host name}."""
+    by_address: defaultdict[str, set[str]] = defaultdict(set)
+    by_host: defaultdict[str, set[str]] = defaultdict(set)
+    records = info.view.nodes()
+    for member in members:
+        by_host[member.machine.rpartition("-")[0]].add(member.machine)
+        if member.node in records:
+            by_address[records[member.node].host].add(member.machine)
+    expected: dict[str, set[str]] = {}
+    for one, node in alive.items():
+        address = node["Labels"].get(ADDRESS) or node["NodeManagerAddress"]
+        for names in (by_address[address], by_host[name_prefix(node["NodeManagerHostname"])]):
+            if len(names) == 1:
+                expected.setdefault(one, set()).update(names)
+    return expected
+
+
+def _may_hold_data(node: Mapping[str, Any], info: ClusterInfo) -> bool:
+    return HEAD not in node["Resources"] if info.spread_dir else MACHINE in node["Labels"]
+
+
+def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
+    """Return whether Ray's head can connect to each Ray node. Raises UnavailableError."""
+
+    # Nested functions are pickled by value, so the head needs no particular release.
+    def answers(address: tuple[str, int]) -> bool:
+        try:
+            socket.create_connection(address, CONNECT_S).close()
+        except OSError:
+            return False
+        return True
+
+    def probe(addresses: list[tuple[str, int]]) -> list[bool]:
+        with ThreadPoolExecutor(CONCURRENCY) as threads:
+            return list(threads.map(answers, addresses))
+
+    if heads := ",".join(one for one, node in alive.items() if HEAD in node["Resources"]):
+        where = {NODE_ID: f"in({heads})"}
+        task = ray.remote(probe).options(num_cpus=0, memory=1, max_retries=0, label_selector=where)
+        call = task.remote(
+            [(alive[i]["NodeManagerAddress"], alive[i]["NodeManagerPort"]) for i in ids]
+        )
+        with suppress(ray.exceptions.RayError, TimeoutError):
+            found = ray.get(call, timeout=TASK_S)
+            return dict(zip(ids, found, strict=True))
+        ray.cancel(call, force=True)
+    raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")

@@ -1,0 +1,86 @@
+"""Runs a call of several requests, such as `update`, in the thread of a blocking caller.
+
+The call's code is AsyncClient's. Only its steps are replaced: they block instead of suspending, so
+each request can take the blocking client's fast path (direct.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from dynamo_ray.client.arguments import Key, Row
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.blocking.direct import DirectCalls
+from dynamo_ray.client.results import Found, Written
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.blocking.client import Client
+
+T = TypeVar("T")
+
+
+class CallerThreadClient(AsyncClient):
+    """A copy of a blocking client's AsyncClient for one call, which `run` makes."""
+
+    def __init__(self, client: AsyncClient, blocking: Client, direct: DirectCalls) -> None:
+        self.__dict__.update(client.__dict__)
+        self._client = client
+        self._blocking = blocking
+        self._direct = direct
+        self._locks: list[UpdateLock] = []
+
+    def run(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of `operation`, which may use only the steps that are replaced here."""
+        try:
+            operation(self).send(None)
+        except StopIteration as ended:
+            result: T = ended.value
+            return result
+        except BaseException:  # a signal handler can raise before a lock has reached its owner
+            for lock in self._locks:
+                lock.end()
+            raise
+        raise AssertionError("the call has a step that needs an event loop")
+
+    async def get(self, key: Key, **options: Any) -> Found:
+        return self._blocking.get(key, **options)
+
+    async def _write_with_retries(
+        self,
+        row: Row,
+        found: Found,
+        keeps_expiry: bool,
+        budget: TimeBudget,
+        sent: asyncio.Future[bytes] | None = None,
+    ) -> Written:
+        # Unless the first attempt succeeds at once, the event loop takes over. It runs that attempt
+        # and all retries as one call, so that `close` waits for them.
+        attempts = partial(self._client._write_with_retries, row, found, keeps_expiry, budget)
+        options = self._options(self._put_options, timeout_s=budget.step_s())
+        began = runtime.monotonic()
+
+        async def resume(first: asyncio.Future[bytes]) -> bytes:
+            budget.spend(runtime.monotonic() - began)
+            return (await attempts(first)).context
+
+        written: Written = self._direct.write(row, options, resume) or self._blocking._run(
+            lambda _: attempts()
+        )
+        return written
+
+    async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        result: T = self._blocking._run(lambda _: wait())
+        return result
+
+    def _new_lock(self, key: bytes) -> UpdateLock:
+        self._locks.append(lock := super()._new_lock(key))
+        return lock
+
+    def _check_loop(self) -> None:
+        pass

@@ -1,0 +1,182 @@
+"""A blocking client's fast path: single operations, sent and received in the caller's own thread.
+
+This saves the two thread switches to and from the background loop. If anything unusual happens, the
+loop continues the same request on the same connection (single_requests.py, native/direct.c).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
+from collections.abc import Mapping, Set
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
+from dynamo_ray.client.exact.operations import found_of
+from dynamo_ray.client.results import ExactFound, Found, Written
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.keyed_senders import KeyedSenders
+from dynamo_ray.client.transport.single_requests import SingleRequests
+from dynamo_ray.crdt.guard import OpenedKeys
+from dynamo_ray.resolvers import Resolver, resolver_of
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.blocking.background import BackgroundLoop, Call, Resume, User
+    from dynamo_ray.wire.connections import Connection
+
+Arguments = Mapping[str, Any]
+# The keyword arguments that the fast path supports. A call with any other takes the slow path.
+GET_ARGUMENTS = frozenset({"r", "strict", "timeout_s"})
+DELETE_ARGUMENTS = frozenset({"w", "strict", "timeout_s"})
+PUT_ARGUMENTS = DELETE_ARGUMENTS | {"ttl_s"}
+DEFAULTS = GET_ARGUMENTS | DELETE_ARGUMENTS | {"resolver"}
+
+
+class DirectCalls:
+    """The single-key operations of one blocking client. Each returns None if it was not sent.
+
+    `arguments` are a call's keyword arguments, and `defaults` are those of `Client.with_options`.
+    """
+
+    def __init__(
+        self,
+        requests: SingleRequests,
+        options: tuple[BatchOptions, BatchOptions],
+        resolver: Resolver | None,
+        opened: OpenedKeys,
+        background: BackgroundLoop,
+        user: User,
+    ) -> None:
+        self.requests = requests
+        self._get_options, self._put_options = options
+        self._resolver = resolver
+        self._opened = opened
+        self._background = background
+        self._user = user
+        self._spare: list[_Waiter] = []
+
+    def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found[Any] | None:
+        options, resolver = self._get_options, self._resolver
+        if arguments or defaults:
+            if not _are_supported(arguments, GET_ARGUMENTS, defaults):
+                return None
+            options = _overridden(options, "r", defaults, arguments)
+            resolver = resolver_of(defaults.get("resolver")) or resolver
+        result = self._send((key_bytes(key),), options)
+        if result is None:
+            return None
+        state, seal, degraded = result
+        return Found(state, seal, degraded, resolver)
+
+    def get_exact(
+        self, key: Key, arguments: Arguments, defaults: Arguments
+    ) -> ExactFound[Any] | None:
+        options = self._get_options
+        if arguments or defaults:
+            if not _are_supported(arguments, {"timeout_s"}, defaults):
+                return None
+            options = _overridden(options, "r", defaults, arguments)
+        result = self._send((key_bytes(key),), BatchOptions(options.timeout_s), is_exact=True)
+        return None if result is None else found_of(result)
+
+    def put(
+        self, key: Key, value: Any, context: bytes | None, arguments: Arguments, defaults: Arguments
+    ) -> Written | None:
+        if (arguments or defaults) and not _are_supported(arguments, PUT_ARGUMENTS, defaults):
+            return None
+        row = put_row(key, value_bytes(value), context, arguments.get("ttl_s"))
+        return self._write(row, arguments, defaults)
+
+    def delete(
+        self, key: Key, context: bytes | None, arguments: Arguments, defaults: Arguments
+    ) -> Written | None:
+        if (arguments or defaults) and not _are_supported(arguments, DELETE_ARGUMENTS, defaults):
+            return None
+        return self._write(put_row(key, None, context, None), arguments, defaults)
+
+    def _write(self, row: Row, arguments: Arguments, defaults: Arguments) -> Written | None:
+        if row[0] in self._opened:  # the slow path checks whether it holds a shared value
+            return None
+        options = self._put_options
+        if arguments or defaults:
+            options = _overridden(options, "w", defaults, arguments)
+        return self.write(row, options)
+
+    def write(
+        self, row: Row, options: BatchOptions, resume: Resume | None = None
+    ) -> Written | None:
+        """Send a put or delete whose arguments have been checked.
+
+        If the event loop takes it over, `resume` gets its future there, and returns the context.
+        """
+        context = self._send(row, options, False, resume)
+        return None if context is None else tuple.__new__(Written, (context,))
+
+    def _send(
+        self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None
+    ) -> Any:
+        sender = self.requests.sender
+        if type(sender) is KeyedSenders:
+            sender = sender.lent_for(row[0])
+        if sender is None:
+            self.requests.wants_loan = True
+            return None
+        try:
+            waiter = self._spare.pop()
+        except IndexError:
+            waiter = _Waiter(self._background, self._user)
+        waiter.resume = resume
+        try:
+            result = sender.call(row, options, waiter, is_exact)
+            call = waiter.wait(sender.connection) if result is waiter else None
+        except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
+            self._background.soon(waiter.abandon, sender.connection)
+            raise
+        if call is not None:
+            return self._background.result_of(call)
+        waiter.resume = None  # it refers to the value and the client
+        self._spare.append(waiter)
+        if result is False:
+            self.requests.wants_loan = True
+            return None
+        return result
+
+
+class _Waiter:
+    """Passes an operation that the event loop has taken over to the thread that waits for it."""
+
+    def __init__(self, background: BackgroundLoop, user: User) -> None:
+        self.resume: Resume | None = None
+        self._adopted: SimpleQueue[Call] = SimpleQueue()
+        self._background = background
+        self._user = user
+
+    def __call__(self) -> asyncio.Future[Any]:
+        """Return the future for the operation's result. Runs in the event loop."""
+        future = self._background.loop.create_future()
+        self._adopted.put(self._background.adopt(future, self._user, self.resume))
+        return future
+
+    def wait(self, connection: Connection) -> Call:
+        """Make the event loop take the operation over, and return its call there."""
+        if self._adopted.empty():
+            self._background.soon(connection.reclaim)
+        return self._adopted.get()
+
+    def abandon(self, connection: Connection) -> None:
+        # An abandoned put must not be retried, because it could overwrite a later write.
+        connection.reclaim()
+        if not self._adopted.empty():
+            self._adopted.get().cancel()
+
+
+def _are_supported(arguments: Arguments, names: Set[str], defaults: Arguments) -> bool:
+    return arguments.keys() <= names and defaults.keys() <= DEFAULTS
+
+
+def _overridden(options: BatchOptions, quorum: str, *layers: Arguments) -> BatchOptions:
+    for layer in filter(None, layers):
+        options = options.overridden(
+            quorum, layer.get(quorum), layer.get("strict"), layer.get("timeout_s")
+        )
+    return options

@@ -1,0 +1,75 @@
+"""The base class and decorators for synchronous wrappers of the asynchronous clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from inspect import signature
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from dynamo_ray.client.arguments import read_mapping
+from dynamo_ray.client.coding import BYTES
+from dynamo_ray.client.ranges import Range, RowBuffer, ScanCursor
+from dynamo_ray.errors import DynamoError
+
+Async = TypeVar("Async")
+Sync = TypeVar("Sync")
+Method = TypeVar("Method", bound=Callable[..., Any])
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def wraps_async(
+    method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
+) -> Callable[[Callable[Concatenate[Sync, ...], Any]], Callable[Concatenate[Sync, P], T]]:
+    """Return a decorator that copies the signature and docstring of the async `method`."""
+    return documented_like(method)
+
+
+def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
+    def document(function: Method) -> Method:
+        shown = signature(method)
+        result = shown.return_annotation.removeprefix("Async")
+        function.__doc__ = method.__doc__
+        function.__annotations__ = {**method.__annotations__, "return": result}
+        function.__signature__ = shown.replace(return_annotation=result)  # type: ignore[attr-defined]
+        return function
+
+    return document
+
+
+class BlockingMethods:
+    _coding = BYTES
+
+    def _run(
+        self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
+    ) -> Any:
+        raise NotImplementedError
+
+    def _call(self, name: str, *args: Any, **options: Any) -> Any:
+        def begin(client: Any) -> Any:
+            try:
+                return getattr(client, name)(*args, **options)
+            except TypeError as error:  # a signature mismatch, since the coroutine has not started
+                raise TypeError(str(error).removeprefix("Async")) from None
+
+        try:
+            return self._run(begin, options.get("timeout_s"))
+        except DynamoError as error:
+            self._coding.decode_error(error)
+            raise
+
+    def _call_many(self, name: str, rows: Any, **options: Any) -> dict[Any, Any]:
+        # Copy mappings in the caller's thread, so that slow ones cannot block the event loop.
+        copied = {option: read_mapping(value) for option, value in options.items()}
+        results: dict[Any, Any] = self._call(name, rows, **copied)
+        return results
+
+    def _range(self, position: ScanCursor, values: bool) -> Range[Any]:
+        def fetch_more(rows: RowBuffer[Any]) -> bool:
+            has_more: bool = self._run(
+                lambda client: rows.fetch_more(client.more_rows if values else client.more_keys),
+                position.timeout_s,
+            )
+            return has_more
+
+        return Range(position, fetch_more, self._coding.decode_row if values else None)

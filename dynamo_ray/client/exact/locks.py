@@ -1,0 +1,170 @@
+"""Lock and AsyncLock, the context managers that `exact.lock` returns."""
+
+from __future__ import annotations
+
+import math
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn, Self
+
+from dynamo_ray.client.arguments import Key, key_bytes, seconds_of, ttl_ms_of
+from dynamo_ray.client.blocking.background import detach_call, is_exiting
+from dynamo_ray.client.exact.lock_driver import LockDriver
+from dynamo_ray.core.client.lock import Terms
+from dynamo_ray.errors import BadRequestError, DynamoError, LockLostError
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.blocking.exact import ExactKeys
+    from dynamo_ray.client.exact.api import AsyncExactKeys
+
+MIN_TTL_S = 1.0
+CONNECT_S = 60.0
+
+
+class _BaseLock:
+    def __init__(self, key: Key, ttl_s: float, wait_s: float | None) -> None:
+        ttl_s = ttl_ms_of(seconds_of("ttl_s", ttl_s)) / 1000
+        if ttl_s < MIN_TTL_S:
+            raise BadRequestError(f"a lock's ttl_s must be at least {MIN_TTL_S:g}, not {ttl_s:g}")
+        self._driver = LockDriver(key_bytes(key), b"", Terms(ttl_s, _limit_of("wait_s", wait_s)))
+        self._unused = [True]  # popped atomically, so that only one thread can enter
+
+    @property
+    def version(self) -> int:
+        """The fencing token: higher than that of all earlier holders, and unchanged by renewals."""
+        if not self._driver.machine.token:
+            raise BadRequestError("the lock has no version yet; read it within the `with` block")
+        return self._driver.machine.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is held. It turns False before the lease expires, without a request."""
+        return self._driver.is_held
+
+    @property
+    def left_s(self) -> float:
+        """The seconds until the lease can expire. After failed renewals, the time left to stop."""
+        return self._driver.left_s
+
+    @property
+    def release_error(self) -> Exception | None:
+        """The error that kept the lock from being released, if any. The lock then expires."""
+        return self._driver.machine.release_error
+
+    def check(self) -> None:
+        """Raise LockLostError unless the lock is held. Call it before each outside effect."""
+        if not self.is_held:
+            outside = "it is used outside its `with` block or its process"
+            raise self._driver.lost_error() or LockLostError(self._driver.key, outside)
+
+    def __repr__(self) -> str:
+        state = f"held, version {self.version}" if self.is_held else "not held"
+        return f"<{type(self).__name__} {self._driver.key!r}: {state}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a lock cannot be copied or sent to another process; pass lock.version")
+
+    def _use(self) -> None:
+        try:
+            self._unused.pop()
+        except IndexError:
+            raise BadRequestError(
+                "a lock can be entered only once; call exact.lock for each `with` block"
+            ) from None
+        # Chosen only now, because processes that were forked since `__init__` need different ones.
+        name = f"{socket.gethostname()}:{runtime.process_id()}:{runtime.random_bytes(8).hex()}"
+        self._driver.machine.value = name.encode()
+
+    def _report_loss(self, raised: BaseException | None) -> None:
+        lost = None if self._driver.is_inherited else self._driver.lost_error()
+        if lost is not None and raised is None:
+            raise lost
+        if lost is not None and raised is not None and not isinstance(raised, LockLostError):
+            raised.add_note(str(lost))
+
+
+class AsyncLock(_BaseLock):
+    """A cluster-wide lock for one `async with` block. Create it with `client.exact.lock`."""
+
+    def __init__(self, exact: AsyncExactKeys, key: Key, ttl_s: float, wait_s: float | None) -> None:
+        super().__init__(key, ttl_s, wait_s)
+        self._exact = exact
+
+    async def wait_lost(self, timeout_s: float | None = None) -> bool:
+        """Return True as soon as the lock is not held, or False after `timeout_s`."""
+        return await self._driver.wait_lost(_limit_of("timeout_s", timeout_s))
+
+    async def __aenter__(self) -> Self:
+        self._use()
+        await self._driver.acquire(self._exact)
+        return self
+
+    async def __aexit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
+        await self._driver.release(self._exact)
+        self._report_loss(raised)
+
+
+class Lock(_BaseLock):
+    """A cluster-wide lock for one `with` block. Create it with `client.exact.lock`."""
+
+    def __init__(self, exact: ExactKeys, key: Key, ttl_s: float, wait_s: float | None) -> None:
+        super().__init__(key, ttl_s, wait_s)
+        self._exact = exact
+
+    def wait_lost(self, timeout_s: float | None = None) -> bool:
+        """Return True as soon as the lock is not held, or False after `timeout_s`."""
+        limit_s = _limit_of("timeout_s", timeout_s)
+
+        async def wait(_: AsyncExactKeys) -> bool:
+            detach_call()
+            return await self._driver.wait_lost(limit_s)
+
+        return not self.is_held or bool(self._exact._run(wait))
+
+    def __enter__(self) -> Self:
+        self._use()
+        acquire_blocking(self._driver, self._exact)
+        return self
+
+    def __exit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
+        release_blocking(self._driver, self._exact)
+        self._report_loss(raised)
+
+
+def acquire_blocking(driver: LockDriver, exact: ExactKeys) -> None:
+    async def acquire(keys: AsyncExactKeys) -> None:
+        detach_call()
+        await driver.acquire(keys)
+        if is_exiting():  # this event loop ends with the call
+            driver.stop_renewing()
+
+    # As for `wait`, a client that was forked or unpickled may use the waiting time to connect.
+    wait_s = driver.machine.terms.wait_s
+    try:
+        exact._run(acquire, min(wait_s, CONNECT_S) or None)
+    except BaseException as error:
+        if not isinstance(error, DynamoError):  # a signal may come just after the lock was taken
+            release_blocking(driver, exact)
+        raise
+
+
+def release_blocking(driver: LockDriver, exact: ExactKeys) -> None:
+    if driver.is_inherited:
+        return
+    try:
+        exact._run(driver.release)
+    except DynamoError as error:  # the client is closed, so the lock is left to expire
+        driver.machine.release(runtime.uptime_s())
+        driver.machine.release_error = error
+    except BaseException:  # a signal may have cancelled the call before it began
+        with suppress(DynamoError):
+            exact._run(driver.abandon)
+        raise
+
+
+def _limit_of(name: str, given: float | None) -> float:
+    limit_s = math.inf if given is None else seconds_of(name, given)
+    if not limit_s >= 0:
+        raise BadRequestError(f"{name} must be 0 or more, or None for no limit, not {limit_s:g}")
+    return limit_s

@@ -1,0 +1,1 @@
+"""How a client's requests reach a coordinator: sessions, batching, flow control and failover."""

@@ -1,0 +1,253 @@
+"""Combine concurrent single-key operations into multi-key requests."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
+
+from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
+from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
+from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
+from dynamo_ray.wire.flush_scheduler import scheduler_for
+
+MAX_IN_FLIGHT = 4
+MAX_ROWS = 1000
+
+Columns = tuple[Sequence[Any], ...]
+Rows = Sequence[tuple[Any, ...]]
+# Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
+OnAnswer = Callable[[Any, bool], None]
+# Returns whether a caller still waits for the row at this index. Abandoned rows are not sent.
+IsAwaited = Callable[[int], bool]
+
+
+class DefaultTimeout(float):
+    """The cluster's default time-out. It stays the default, even if that setting changes."""
+
+
+class BatchOptions(NamedTuple):
+    timeout_s: float
+    request: RequestOptions = NO_OPTIONS
+
+    def again(self) -> BatchOptions:
+        return self._replace(request=self.request._replace(again=True))
+
+    def overridden(
+        self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
+    ) -> BatchOptions:
+        """Return these options with a caller's arguments. `name` is that of the quorum argument."""
+        if quorum is None and strict is None and timeout_s is None:
+            return self
+        request = RequestOptions(
+            self.request.quorum if quorum is None else quorum_of(name, quorum),
+            self.request.strict if strict is None else bool_of("strict", strict),
+        )
+        return BatchOptions(self.timeout_s if timeout_s is None else timeout_of(timeout_s), request)
+
+
+class BatchSender(Protocol):
+    @property
+    def is_used(self) -> bool:
+        """True if operations outside this queue are in flight, so that more may follow soon."""
+
+    def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
+        """Return (count, estimated bytes) of the queued operations that can be sent now.
+
+        `columns` holds the queued operations. If flow control allows none to be sent, the count is
+        0, and `on_room` is called later, when there is capacity.
+        """
+
+    def send(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+        weight: int,
+    ) -> None:
+        """Send a batch of operations (`columns`) as one request; pass the reply to `on_answer`.
+
+        `since` is when they were submitted, and `weight` is their estimated size in bytes.
+        `awaits(i)` returns whether the caller of operation i is still waiting.
+        """
+
+    def begin_burst(self) -> None:
+        """Announce that several operations are about to be submitted, until `end_burst`."""
+
+    def end_burst(self) -> None: ...
+
+    def hold(self, rows: Rows) -> None: ...
+
+    def release(self, rows: Rows) -> None: ...
+
+    def unsent(self, since: float) -> Refused:
+        """Return the error reply for operations queued at time `since` that timed out unsent."""
+
+    def left_s(self, since: float, timeout_s: float) -> float:
+        """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""
+
+    def ends_at(self, since: float, timeout_s: float) -> float:
+        """Return the time at which an operation submitted at `since` times out in the queue."""
+
+
+# A waiting operation: its row, its future, and when it was submitted.
+_Waiting = tuple[tuple[Any, ...], "asyncio.Future[Any]", float]
+
+
+class Batch:
+    def __init__(
+        self,
+        sender: BatchSender,
+        settle: Callable[[Any, Sequence[asyncio.Future[Any]], bool], None],
+        options: BatchOptions,
+    ) -> None:
+        self._sender = sender
+        self._settle = settle
+        self._options = options
+        self._loop = asyncio.get_running_loop()
+        self._turn = scheduler_for(self._loop)
+        self._waiting: deque[_Waiting] = deque()
+        self._in_flight = 0
+        self._scheduled = False
+        self._waking = 0  # answered batches whose callers have not run yet
+        self._is_blocked = False  # the window is full; `_on_room` will be called
+        self._held = 0  # operations at the head of the queue whose memory is already counted
+        self._timer: ExpiryTimer | None = None
+
+    def add(self, row: tuple[Any, ...]) -> asyncio.Future[Any]:
+        loop = self._loop
+        future: asyncio.Future[Any] = loop.create_future()
+        self._waiting.append((row, future, loop.time()))
+        if not (self._waking or self._scheduled):
+            if self._in_flight or self._turn.receiving or self._sender.is_used:
+                self._schedule()
+            else:
+                # Nothing is in flight to batch with, so send now, not on the next loop iteration.
+                self._turn.now(self._send_waiting)
+        return future
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._turn.before_flush(self._send_waiting, self._loop)
+
+    def _on_room(self) -> None:
+        self._is_blocked = False
+        self._send_waiting()
+
+    def _send_waiting(self) -> None:
+        self._scheduled = False
+        while self._waiting and self._in_flight < MAX_IN_FLIGHT and not self._is_blocked:
+            batch = self._first_batch()
+            if not batch:
+                continue  # all callers were cancelled
+            rows, futures, times = zip(*batch, strict=True)
+            columns = tuple(zip(*rows, strict=True))
+            count, weight = self._sender.room_for(columns, self._on_room)
+            if not count:
+                self._is_blocked = True
+                break
+            self._take(count)
+            awaited = [one for one in batch[:count] if not one[1].done()]
+            if not awaited:
+                continue
+            if len(awaited) < len(batch):
+                rows, futures, times = zip(*awaited, strict=True)
+                columns, weight = tuple(zip(*rows, strict=True)), 0
+            self._in_flight += 1
+            self._sender.send(
+                columns,
+                self._options,
+                times[0],
+                partial(self._on_answer, futures),
+                partial(_is_awaited, futures),
+                weight,
+            )
+        if self._waiting:
+            self._hold()
+            if self._timer is None:
+                self._set_timer()
+
+    def _take(self, count: int) -> list[_Waiting]:
+        waiting = self._waiting
+        if count == len(waiting):
+            taken = list(waiting)
+            waiting.clear()
+        else:
+            taken = [waiting.popleft() for _ in range(count)]
+        if held := min(count, self._held):
+            self._held -= held
+            self._sender.release([row for row, *_ in taken[:held]])
+        return taken
+
+    def _hold(self) -> None:
+        new = len(self._waiting) - self._held
+        if new:
+            self._held += new
+            self._sender.hold([row for row, *_ in islice(reversed(self._waiting), new)])
+
+    def _first_batch(self) -> Sequence[_Waiting]:
+        waiting, timeout_s = self._waiting, self._options.timeout_s
+        while waiting and waiting[0][1].done():
+            self._take(1)
+        batch = list(islice(waiting, MAX_ROWS)) if len(waiting) > MAX_ROWS else list(waiting)
+        if not batch or batch[-1][2] - batch[0][2] <= timeout_s / 4:
+            return batch
+        if self._sender.left_s(batch[0][2], timeout_s) >= timeout_s:
+            return batch
+        last = batch[0][2] + timeout_s / 4
+        return [one for one in batch if one[2] <= last]
+
+    def _set_timer(self) -> None:
+        self._timer = ExpiryTimer(self._loop, self._first_ends_at, self._expire)
+
+    def _first_ends_at(self) -> float:
+        if not self._waiting:
+            return -math.inf  # lets the timer end
+        return self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
+
+    def _expire(self) -> None:
+        waiting, now, late = self._waiting, self._loop.time(), 0
+        self._timer = None
+        for _, _, since in waiting:
+            if self._sender.ends_at(since, self._options.timeout_s) > now:
+                break
+            late += 1
+        if late:
+            answer = self._sender.unsent(waiting[0][2])
+            self._settle(answer, [future for _, future, _ in self._take(late)], True)
+        if waiting:
+            self._set_timer()
+
+    def _on_answer(self, futures: Sequence[asyncio.Future[Any]], reply: Any, is_last: bool) -> None:
+        self._settle(reply, futures, is_last)
+        if not is_last:
+            return
+        self._in_flight -= 1
+        if self._waiting:
+            self._schedule()
+        if len(futures) > 1:
+            # The callers run next, and are likely to submit more operations. Sending the first of
+            # those at once would take two requests where one is enough.
+            self._waking += 1
+            self._sender.begin_burst()
+            self._loop.call_soon(self._on_woken)
+
+    def _on_woken(self) -> None:
+        self._waking -= 1
+        try:
+            if self._waiting and not self._waking:
+                self._turn.now(self._send_waiting)
+        finally:
+            self._sender.end_burst()
+
+
+def _is_awaited(futures: Sequence[asyncio.Future[Any]], row: int) -> bool:
+    return not futures[row].done()

@@ -1,0 +1,297 @@
+"""A client's channels to the coordinators, and load balancing between them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import islice
+from math import inf
+from typing import Any, Protocol, cast
+
+from dynamo_ray.core.client.key_routing import routing_table
+from dynamo_ray.core.client.locality import Choice, Locality, are_spread
+from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.pool import serving, try_order
+from dynamo_ray.core.membership.ring import Ring, partition_of
+from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.process import runtime
+from dynamo_ray.wire.calls import Channel as Channel
+from dynamo_ray.wire.calls import OnFailure as OnFailure
+from dynamo_ray.wire.calls import OnReply as OnReply
+from dynamo_ray.wire.peers import Peer
+
+# The time between pings to coordinators on several machines, each of which may have thousands of
+# clients. A request that is late sends a ping of its own.
+SPREAD_PING_S = 2.0
+SILENT_S = 0.5  # a coordinator that has been unhealthy this long is exchanged for another
+REACH_S = 1.0  # how long to wait for a connection to one particular coordinator
+
+IsAlive = Callable[[], bool]
+
+
+async def call_channel(
+    channel: Channel, kind: int, fields: Sequence[Any], timeout_s: float
+) -> list[Any] | None:
+    """Send a request and return the fields of the reply, or None if it was refused or lost."""
+    ended: asyncio.Future[list[Any] | None] = asyncio.get_running_loop().create_future()
+
+    def end(answer: list[Any] | None) -> None:
+        if not ended.done():
+            ended.set_result(answer)
+
+    channel.call(
+        kind,
+        fields,
+        lambda kind, answer: end(None if kind == Refused.KIND else answer),
+        lambda failure: end(None),
+        timeout_s,
+    )
+    return await ended
+
+
+class LocalCoordinator(Protocol):
+    def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None: ...
+
+
+OpenChannel = Callable[[MemberRecord], Channel]
+
+
+class Channels:
+    """The open channels to coordinators, and the order in which requests try them.
+
+    There is a channel to every coordinator, unless they run on several machines and `ring` is
+    given, a function that returns the current ring. Then core/client/locality.py chooses some.
+    """
+
+    def __init__(
+        self,
+        first: dict[str, Channel],
+        opens: OpenChannel | None,
+        turn: int,
+        ring: Callable[[], Ring | None] | None = None,
+    ) -> None:
+        self.is_spread = False
+        self._open = dict(first)
+        self._names = {channel: name for name, channel in first.items()}
+        self._opens = opens
+        self._turn = turn
+        self._ring = ring
+        self._outstanding: dict[Channel, int] = dict.fromkeys(self._open.values(), 0)
+        self._unhealthy: dict[Channel, IsAlive] = {}
+        self._unhealthy_since: dict[str, float] = {}
+        self._view: View | None = None
+        self._records: dict[str, MemberRecord] = {}
+        self._locality = Locality(b"%d" % turn)
+        self._near: list[Channel] = list(first.values())
+        self._far: list[Channel] = []
+        self._table: list[str] = []  # a coordinator for each partition, while routing by key
+        self._table_zone: str | None = None
+        only = next(iter(first.values())) if len(first) == 1 and opens is None else None
+        # The only coordinator, if it runs in this process.
+        self.here: LocalCoordinator | None = (
+            cast(LocalCoordinator, only) if hasattr(only, "ask") else None
+        )
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def values(self) -> list[Channel]:
+        return list(self._open.values())
+
+    def named(self) -> dict[str, Channel]:
+        return self._open
+
+    # ---- which channels are open
+
+    def all_names(self) -> list[str]:
+        """Return the names of all coordinators, also of those without an open channel."""
+        return list(self._records or self._open)
+
+    def follow(self, view: View) -> None:
+        if self._opens is None:
+            return
+        if view is not self._view:
+            self._view, self._table_zone = view, None
+            self._records = {record.name: record for record in serving(view)}
+            self.is_spread = self._ring is not None and are_spread(self._records.values())
+            self._locality.on_view(view)
+        self.update()
+
+    def update(self) -> None:
+        """Open the channels that the client should have now, and close the others."""
+        if self._opens is None or self._view is None:
+            return
+        near, far, extra = self._choose() if self.is_spread else Choice([*self._records], [], [])
+        before, self._open = self._open, {}
+        for name in dict.fromkeys([*near, *far, *extra]):
+            self._open[name] = channel = before.pop(name, None) or self._opens(self._records[name])
+            self._outstanding.setdefault(channel, 0)
+        self._names = {channel: name for name, channel in self._open.items()}
+        self._near, self._far = ([self._open[name] for name in names] for names in (near, far))
+        self._update_table()
+        # These steps come last, because a closed connection makes its requests choose again.
+        for channel, name in self._names.items():
+            channel.set_address((self._records[name].host, self._records[name].port))
+            if self.is_spread and isinstance(channel, Peer):
+                channel.ping_every(SPREAD_PING_S)
+        for channel in before.values():
+            self._unhealthy.pop(channel, None)
+            self._close_if_idle(channel)
+
+    def _choose(self) -> Choice:
+        now, locality = runtime.monotonic(), self._locality
+        for name, channel in self._open.items():
+            is_silent = channel in self._unhealthy and not self._unhealthy[channel]()
+            is_silent = is_silent and self._unhealthy_since[name] + SILENT_S <= now
+            if is_silent or getattr(channel, "problem", None) is not None:
+                locality.on_unreachable(name, now)
+        choice = locality.choose(now)
+        connected = [name for name, one in self._open.items() if one.connected]
+        if set(choice.near).isdisjoint(connected):  # keep a working channel until a new one is up
+            working = [name for name in connected if name in self._records]
+            choice.far.extend(name for name in working[:1] if name not in choice.far)
+        return choice
+
+    def _update_table(self) -> None:
+        zone = self._locality.zone
+        if not (self._ring and self.is_spread and self._locality.is_busy(runtime.monotonic())):
+            self._table, self._table_zone = [], None
+        elif zone != self._table_zone:
+            ring, own = self._ring(), [one for one in self._records.values() if one.zone == zone]
+            self._table, self._table_zone = routing_table(ring, own) if ring else [], zone
+
+    def on_connected(self, name: str, own_host: str) -> None:
+        self._locality.on_connected(name, own_host)
+        if self.is_spread:
+            self.update()
+
+    def on_heard(self, name: str, at: float) -> None:
+        took_s = getattr(self._open.get(name), "round_trip_s", None)
+        if self.is_spread and took_s is not None and self._locality.on_round_trip(name, took_s, at):
+            self.update()
+
+    def on_operations(self, count: int) -> None:
+        """Count single-key operations, and begin to route by key if there are many."""
+        if self.is_spread and self._locality.on_operations(count, runtime.monotonic()):
+            self.update()
+
+    async def reach(self, name: str) -> Channel | None:
+        """Return a channel to this coordinator, opening one for a while if necessary."""
+        if self.is_spread:
+            self._locality.on_needed(name, runtime.monotonic())
+            if name not in self._open:
+                self.update()
+            peer = self._open.get(name)
+            if isinstance(peer, Peer) and not peer.connected and peer.problem is None:
+                if not await peer.wait_connected(REACH_S):
+                    self._locality.on_unreachable(name, runtime.monotonic())
+        return self._open.get(name)
+
+    def faults_of(self, name: str) -> tuple[bool, bool]:
+        """Return whether a coordinator is known to be unreachable, and whether to be unhealthy."""
+        channel = self._open.get(name)
+        if channel is not None and (channel.connected or not self.is_spread):
+            return not channel.connected, channel in self._unhealthy
+        return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
+
+    def slowest_round_trip_s(self, channel: Channel) -> float:
+        """Return how long a ping on this channel may take, or infinity if that is not tracked."""
+        # If several coordinators are late, overload is more likely than a fault.
+        is_only_suspect = self.is_spread and self._unhealthy.keys() <= {channel}
+        name = self._names.get(channel) if is_only_suspect else None
+        return self._locality.slowest_round_trip_s(name, runtime.monotonic()) if name else inf
+
+    # ---- which channel a request takes
+
+    @property
+    def routes_by_key(self) -> bool:
+        return bool(self._table)
+
+    def for_key(self, key: bytes) -> Channel | None:
+        """Return the channel to the coordinator beside an owner of `key`, if routing by key.
+
+        May be called from any thread.
+        """
+        table = self._table
+        return self._open.get(table[partition_of(key, len(table))]) if table else None
+
+    def first_for(self, key: bytes) -> Channel | None:
+        """Return the channel that the fast path should use for `key`, if routing by key."""
+        best = self.for_key(key)
+        if best is not None and (best in self._unhealthy or not best.connected):
+            best = self.ordered((key,))[0]
+        return None if best in self._unhealthy else best
+
+    def first(self) -> Channel | None:
+        """Return the channel that the fast path should use for the next request."""
+        for tier in () if self._unhealthy else (self._near, self._far):
+            if channels := [channel for channel in tier if channel.connected]:
+                return self._by_load(channels, self._turn + 1)[0]
+        return None
+
+    def rotate(self) -> None:
+        self._turn += 1
+
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
+        """Return the channels that a request for `keys` tries: healthy, unhealthy, disconnected."""
+        self._turn += 1
+        if self._unhealthy:
+            self._unhealthy = {c: alive for c, alive in self._unhealthy.items() if not alive()}
+        near, far = self._near, self._far
+        if not self._unhealthy and all([channel.connected for channel in near + far]):
+            ordered = self._by_load(near, self._turn) + far
+        else:
+            ranked: dict[tuple[bool, bool, bool], list[Channel]] = {}
+            for channel in dict.fromkeys([*near, *far, *self._spare_channels()]):
+                rank = not channel.connected, channel in self._unhealthy, channel not in near
+                ranked.setdefault(rank, []).append(channel)
+            ranks = [ranked[rank] for rank in sorted(ranked)]
+            ordered = [one for rank in ranks for one in self._by_load(rank, self._turn)]
+        best = self.for_key(keys[0]) if self._table and keys else None
+        if best is None or not best.connected or best in self._unhealthy:
+            return ordered
+        if len(keys) > 1 and self.for_key(keys[-1]) is not best:  # a multi-key call is not split
+            return ordered
+        return [best, *[one for one in ordered if one is not best]]
+
+    def _spare_channels(self) -> list[Channel]:
+        """Return two healthy channels, if necessary from those that serve only certain keys."""
+        healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
+        return list(islice(healthy, 2))  # the usual channels come first in `_names`
+
+    def _by_load(self, channels: list[Channel], turn: int) -> list[Channel]:
+        outstanding = self._outstanding
+        order = try_order([outstanding[channel] for channel in channels], turn)
+        return [channels[index] for index in order]
+
+    def begun(self, channel: Channel, work: int) -> None:
+        self._outstanding[channel] = self._outstanding.get(channel, 0) + work
+
+    def ended(self, channel: Channel, work: int) -> None:
+        self._outstanding[channel] -= work
+        if channel not in self._names:
+            self._close_if_idle(channel)
+
+    def is_unhealthy(self, channel: Channel) -> bool:
+        return channel in self._unhealthy
+
+    def deprioritize(self, channel: Channel, until: IsAlive) -> None:
+        """Make requests try this coordinator last, until the callback `until` returns True."""
+        if channel in self._names:
+            now = runtime.monotonic()
+            if channel not in self._unhealthy:
+                self._unhealthy_since[self._names[channel]] = now
+            self._unhealthy[channel] = until
+            self._locality.on_late(now)
+            if self.is_spread and self._unhealthy_since[self._names[channel]] + SILENT_S <= now:
+                asyncio.get_running_loop().call_soon(self.update)
+
+    def close(self) -> None:
+        self._opens = None
+        for channel in tuple(self._outstanding):
+            channel.close()
+
+    def _close_if_idle(self, channel: Channel) -> None:
+        if not self._outstanding.get(channel):
+            self._outstanding.pop(channel, None)
+            channel.close()

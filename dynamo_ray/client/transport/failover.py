@@ -1,0 +1,281 @@
+"""Send a client request to a coordinator, and fail over to another one if necessary."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from functools import partial
+from typing import Any, Protocol
+
+from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
+from dynamo_ray.client.transport.expiry_timer import STALL_S
+from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
+from dynamo_ray.wire.errors import Failure
+
+GRACE_S = 0.25
+HEDGE_S = 0.2
+MIN_HEDGE_S = 0.05
+# On several machines, a small get or put follows the round trips of pings instead, down to this.
+QUICK_HEDGE_S = 0.015
+QUICK_HEDGE_KEYS = 64
+SILENCE_S = 0.5
+# How long a reply is still accepted after the time-out, in case the event loop was blocked.
+LATE_REPLY_S = 10.0
+TOO_LATE = Refused(Code.EXPIRED, "the request timed out before it could be sent to a coordinator")
+
+
+class Pool(Protocol):
+    @property
+    def channels(self) -> Channels: ...
+
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]: ...
+
+    def slowest_round_trip_s(self, channel: Channel) -> float: ...
+
+    def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None: ...
+
+    def mark_failed(self, channel: Channel) -> None: ...
+
+    def begun(self) -> None: ...
+
+    def ended(self) -> None: ...
+
+
+def hedge_s(pool: Pool, channel: Channel) -> float:
+    """Return how long a small request waits before it pings its coordinator, and after that."""
+    return min(HEDGE_S, max(QUICK_HEDGE_S, 2 * pool.slowest_round_trip_s(channel)))
+
+
+def ask_local(
+    pool: Pool,
+    here: LocalCoordinator,
+    message: Any,
+    timeout_s: float,
+    on_answer: Callable[[Any], None],
+) -> None:
+    ends_at = asyncio.get_running_loop().time() + timeout_s
+
+    def answered(reply: Any) -> None:
+        pool.ended()
+        if is_final(reply):
+            on_answer(reply)
+        else:
+            left_s = ends_at - asyncio.get_running_loop().time()
+            Request(pool, message, left_s, on_answer, reply)
+
+    pool.begun()
+    here.ask(message, timeout_s, answered)
+
+
+async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float) -> Any:
+    """Send a request to one coordinator. Return its reply, or None if it fails or falls silent."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[Any] = loop.create_future()
+
+    def on_reply(kind: int, fields: list[Any]) -> None:
+        if not ended.done():
+            try:
+                ended.set_result(from_fields(kind, fields))
+            except BadMessageError:
+                ended.set_result(None)
+
+    def on_failure(_: Failure) -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    fields = (channel.remote_expiry(int(left_s * 1000)), *to_fields(request))
+    channel.call(request.KIND, fields, on_reply, on_failure, left_s)
+    until = loop.time() + left_s
+    pool.channels.begun(channel, 1)  # keeps it open
+    try:
+        while not ended.done():
+            is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
+            await asyncio.wait({ended}, timeout=max(0.0, wait_s))
+            if not ended.done() and (loop.time() >= until or not is_alive()):
+                pool.mark_silent(channel, is_alive)
+                return None
+    finally:
+        pool.channels.ended(channel, 1)
+    return ended.result()
+
+
+class Request:
+    """A client request in flight, with failover between coordinators.
+
+    `on_answer` is called exactly once, with the reply or a Refused message.
+    """
+
+    __slots__ = (
+        "_attempts",
+        "_current",
+        "_ends_at",
+        "_max_patience_s",
+        "_on_answer",
+        "_original",
+        "_patience_s",
+        "_pool",
+        "_timer",
+        "_work",
+    )
+
+    def __init__(
+        self,
+        pool: Pool,
+        message: Any,
+        timeout_s: float,
+        on_answer: Callable[[Any], None],
+        first: Any = None,
+        sent_to: Channel | None = None,
+    ) -> None:
+        """Send `message` to a coordinator, or take over a request that was already sent once.
+
+        To take over a request, pass one of these:
+
+        - `first`: the reply to the first attempt, if that has already arrived.
+        - `sent_to`: the channel on which the first attempt is still pending. The caller must then
+          forward that attempt's outcome to `on_reply` or `on_failure`.
+        """
+        self._pool = pool
+        self._on_answer = on_answer
+        self._original = message
+        ordered = pool.ordered(message.keys)
+        if sent_to is not None:
+            ordered = [sent_to, *[one for one in ordered if one is not sent_to]]
+        self._attempts = Attempts(message, ordered)
+        self._work = len(message.keys)
+        self._current: Channel | None = None
+        loop = asyncio.get_running_loop()
+        self._ends_at = loop.time() + timeout_s + GRACE_S
+        self._max_patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
+        self._patience_s = self._patience_for(ordered[0]) if ordered else self._max_patience_s
+        waits_s = self._patience_s if sent_to is None else 0.0  # the caller has waited already
+        self._timer = loop.call_later(waits_s, self._check_alive, context=Context())
+        pool.begun()
+        effects = self._attempts.start()
+        if first is not None:
+            self._current = pool.ordered()[0]
+            effects = self._on_message(self._current, first)
+        if sent_to is not None:
+            self._current = sent_to
+            pool.channels.begun(sent_to, self._work)
+        else:
+            self._perform(effects)
+
+    def _perform(self, effects: list[Attempt | Answered]) -> None:
+        for effect in effects:
+            if isinstance(effect, Answered):
+                self._timer.cancel()
+                self._pool.ended()
+                self._on_answer(effect.reply)
+            elif effect.wait_s:
+                # A pause past the deadline would turn a refusal into an unknown outcome.
+                loop = asyncio.get_running_loop()
+                left_s = self._ends_at - GRACE_S - loop.time()
+                loop.call_later(max(0.0, min(effect.wait_s, left_s)), self._send, effect)
+            else:
+                self._send(effect)
+
+    def _patience_for(self, channel: Channel) -> float:
+        if self._work > QUICK_HEDGE_KEYS or type(self._original) not in (ClientGet, ClientPut):
+            return self._max_patience_s
+        return min(self._max_patience_s, hedge_s(self._pool, channel))
+
+    def _check_alive(self) -> None:
+        if self._current is None:
+            self._set_timer(self._check_alive)
+        else:
+            self._patience_s = max(self._patience_s, self._patience_for(self._current))
+            due = asyncio.get_running_loop().time() + self._patience_s
+            self._set_timer(self._on_silence, self._current, self._current.listen(), due)
+
+    def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
+        was_blocked = asyncio.get_running_loop().time() > due + self._patience_s
+        is_early = self._patience_for(channel) > self._patience_s  # it has grown meanwhile
+        self._patience_s = self._max_patience_s  # only the first check is quick
+        self._set_timer(self._check_alive)
+        # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
+        if not (was_blocked or is_early or is_alive()):
+            self._pool.mark_silent(channel, is_alive)
+            reached = [one for one in self._pool.ordered() if one.connected]
+            self._perform(self._attempts.on_silence(channel, reached))
+
+    def _set_timer(self, act: Callable[..., None], *args: Any) -> None:
+        loop = asyncio.get_running_loop()
+        left_s = self._ends_at - loop.time()
+        if left_s > self._patience_s:
+            self._timer = loop.call_later(self._patience_s, act, *args)
+        else:
+            self._timer = loop.call_later(left_s, self._on_deadline)
+
+    def _send(self, effect: Attempt) -> None:
+        if self._attempts.answered:
+            return
+        left_s = self._ends_at - GRACE_S - asyncio.get_running_loop().time()
+        if left_s <= 0:
+            self._perform(self._attempts.on_reply(TOO_LATE))
+            return
+        channel = self._current = effect.coordinator
+        self._pool.channels.begun(channel, self._work)
+        channel.call(
+            effect.message.KIND,
+            (channel.remote_expiry(int(left_s * 1000)), *to_fields(effect.message)),
+            partial(self.on_reply, channel, request=effect.message),
+            partial(self.on_failure, channel),
+            left_s + LATE_REPLY_S,
+        )
+
+    def on_reply(self, channel: Channel, kind: int, fields: list[Any], request: Any = None) -> None:
+        self._pool.channels.ended(channel, self._work)
+        try:
+            message = from_fields(kind, fields)
+        except BadMessageError as error:
+            message = Refused(
+                Code.UNKNOWN,
+                f"cannot decode the coordinator's reply: {error} (check that the client and the "
+                "cluster run compatible releases)",
+            )
+        self._perform(self._on_message(channel, message, request or self._original))
+
+    def _on_message(
+        self, channel: Channel, message: Any, request: Any = None
+    ) -> list[Attempt | Answered]:
+        if isinstance(message, Refused) and message.code in NOT_STARTED:
+            self._pool.mark_failed(channel)
+            if message.code == Code.EXPIRED:
+                channel.listen()  # re-measure the clock offset, which a blocked loop can skew
+        return self._attempts.on_reply(message, request)
+
+    def on_failure(self, channel: Channel, failure: Failure) -> None:
+        self._pool.channels.ended(channel, self._work)
+        if failure is Failure.LOST:
+            self._pool.mark_failed(channel)
+        if failure is Failure.OVERLOADED:
+            refused = Refused(
+                Code.OVERLOADED,
+                "the client's send buffer is full, because it is sending requests faster than "
+                "the coordinator reads them; keep fewer requests in flight",
+            )
+            self._perform(self._attempts.on_reply(refused))
+        elif failure is Failure.TOO_LONG:
+            refused = Refused(
+                Code.BAD_REQUEST,
+                "the request exceeds the maximum size of a network message; send fewer or smaller"
+                " values at a time, or raise the setting limits.frame_bytes",
+            )
+            self._perform(self._attempts.on_reply(refused))
+        else:
+            if failure is Failure.UNSENT:  # the client may have exchanged its coordinators
+                self._attempts.add([one for one in self._pool.ordered() if one.connected])
+            self._perform(self._attempts.on_failure(failure.maybe_received))
+
+    def _on_deadline(self, due: float | None = None, stall_s: float = STALL_S) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        if now > (due or self._ends_at) + stall_s:
+            # Double the tolerance, so that a loop that is always busy still times out eventually.
+            self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * stall_s)
+        else:
+            self._perform(self._attempts.on_deadline())

@@ -1,0 +1,376 @@
+"""Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
+
+If the user passes `timeout_s`, it includes the time spent in the queue. The default time-out starts
+only when the operation is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from dynamo_ray.client.transport.batching import DefaultTimeout, IsAwaited, OnAnswer
+from dynamo_ray.client.transport.channels import Channel, Channels
+from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.client.attempts import (
+    count_of,
+    is_strict,
+    overloaded_rows,
+    refused,
+    refused_reply,
+    select_rows,
+    with_retried,
+)
+from dynamo_ray.core.client.window import CongestionWindow
+from dynamo_ray.core.messages.messages import BUSY, Code, Refused
+from dynamo_ray.errors import OverloadedError
+from dynamo_ray.wire.options import ignore
+
+MAX_WAIT_S = 300.0
+OVERLOAD_GRACE_S = 10.0
+PAUSE_S = 0.05
+MIN_TIMEOUT_S = 0.01
+MIN_RETRY_S = 0.1
+MAX_QUEUED_BYTES = 2_000_000_000  # bytes; a million small operations, with their tasks
+NOT_SENT = "not sent: earlier requests from this client are still unanswered"
+
+ABANDONED = Refused(
+    Code.OVERLOADED,
+    "the operation was rejected because of overload, and was not retried because its caller had "
+    "stopped waiting",
+)
+
+
+class FlowControl:
+    # The default time-out is extended if recent replies were slow. With it, an operation can first
+    # wait in the queue for up to MAX_WAIT_S, as long as the cluster answers other requests.
+    def __init__(self, session: Session, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self.session = session
+        self.channels: Channels | None = session.channels if isinstance(session, Session) else None
+        self.loop = loop or asyncio.get_running_loop()
+        self._window = CongestionWindow(self.usual_s / 4)
+        self._held: deque[tuple[int, Callable[[], None]]] = deque()
+        self._is_granting = self._is_waking = False
+        self._answered_at = self.loop.time()
+        self._busy_since: float | None = None
+        self._waited_s = 0.0
+        self.held = 0
+        self.is_full = False
+        self.calls = 0
+        self._bursts = 0
+        # Called with True when a request is sent, and with False when none is left in flight.
+        self.on_busy: Callable[[bool], None] = ignore
+        self.single_sender: Any = None  # the most recently used fast-path sender
+
+    @property
+    def usual_s(self) -> float:
+        return self.session.settings.times.timeout_s
+
+    @property
+    def _patience_s(self) -> float:
+        usual_s, patience_s = self.usual_s, self._window.patience_s(self.loop.time())
+        most_s = self.session.settings.times.timeout_max_s
+        return usual_s if patience_s <= usual_s else max(usual_s, min(most_s, patience_s))
+
+    @property
+    def share(self) -> int:
+        return self._window.share
+
+    @property
+    def quickest_s(self) -> float:
+        """The shortest time that a recent request has taken."""
+        return self._window.quickest_s
+
+    @property
+    def retry_after_s(self) -> float:
+        """The seconds to wait before a retry after overload, estimated from recent queueing."""
+        return max(MIN_RETRY_S, round(self._waited_s, 1))
+
+    def hold(self, size: int) -> None:
+        self.held += size
+        self.is_full = self.held > MAX_QUEUED_BYTES
+
+    def full(self) -> OverloadedError:
+        text = f"this process has queued {self.held / 1e6:,.0f} MB of operations; await some first"
+        return OverloadedError(self.retry_after_s, text)
+
+    def unsent(self, since: float) -> Refused:
+        self._waited_s = max(self._waited_s, self.loop.time() - since)
+        return Refused(Code.OVERLOADED, NOT_SENT)
+
+    def has_room(self, weight: int, on_room: Callable[[], None]) -> bool:
+        """Return whether a request of about `weight` bytes fits in the congestion window now.
+
+        If it does not, `on_room` is called later, when there is capacity. Waiting callers are
+        served in FIFO order.
+        """
+        is_waking, self._is_waking = self._is_waking, False
+        if (is_waking or not self._held) and self._window.has_room(weight):
+            return True
+        (self._held.appendleft if is_waking else self._held.append)((weight, on_room))
+        return False
+
+    def ask(
+        self,
+        message: Any,
+        weight: int,
+        timeout_s: float,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited = lambda row: True,
+    ) -> None:
+        """Send the request `message` to a coordinator, and pass the reply to `on_answer`.
+
+        Keys that are rejected because of overload are retried until the time-out. `weight` is the
+        request's estimated size in bytes, and `since` is when it was submitted. `awaits(i)` returns
+        whether the caller is still waiting for key i.
+        """
+        _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
+
+    def resume(
+        self,
+        channel: Channel,
+        message: Any,
+        weight: int,
+        timeout_s: float,
+        sent_at: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+    ) -> Request:
+        request = _TrackedRequest(self, message, weight, timeout_s, sent_at, on_answer, awaits)
+        return request.resume(channel, sent_at)
+
+    def on_latencies(self, quickest_s: float, slowest_s: float) -> None:
+        """Update the latency estimate from the shortest and longest recent fast-path latency."""
+        self._answered_at = now = self.loop.time()
+        for took_s in (quickest_s, slowest_s):
+            self._window.on_answer(0, now - took_s, now)
+
+    def left_s(self, since: float, timeout_s: float) -> float:
+        if self._is_default(timeout_s):
+            return self._patience_s
+        return since + timeout_s - self.loop.time()
+
+    def ends_at(self, since: float, timeout_s: float) -> float:
+        if not self._is_default(timeout_s):
+            return since + timeout_s
+        patience_s = self._patience_s
+        return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MAX_WAIT_S))
+
+    def since(self, begun: float, timeout_s: float) -> float:
+        """Return the time from which the time-out of a multi-key call's next request is measured.
+
+        If the user set `timeout_s`, this is `begun`, the start of the call. With the default
+        time-out, it is the time of the cluster's last reply, if that is later.
+        """
+        return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
+
+    def patience_s(self, timeout_s: float) -> float:
+        """Return the maximum time that an operation may spend queued behind earlier ones."""
+        return max(timeout_s, MAX_WAIT_S) if self._is_default(timeout_s) else timeout_s
+
+    def overall_s(self, timeout_s: float) -> float | None:
+        """Return the overall time limit of a multi-step call such as `update`, or None.
+
+        If the user set `timeout_s`, that is the limit. If `timeout_s` is the default, there is no
+        overall limit, because the default applies to each step separately.
+        """
+        return None if self._is_default(timeout_s) else timeout_s
+
+    def _is_default(self, timeout_s: float) -> bool:
+        return type(timeout_s) is DefaultTimeout or timeout_s == self.usual_s
+
+    def current_s(self, timeout_s: float) -> float:
+        """Return `timeout_s`, or the cluster's current setting if it is the default."""
+        return self.usual_s if self._is_default(timeout_s) else timeout_s
+
+    def began(self, weight: int, since: float) -> float:
+        now = self.loop.time()
+        self._waited_s = now - since
+        self._window.on_sent(weight)
+        self.on_busy(True)
+        return now
+
+    def ended(self, weight: int, sent_at: float, reply: Any) -> None:
+        now = self.loop.time()
+        if isinstance(reply, Refused):
+            if reply.code == Code.OVERLOADED:
+                self._on_busy(now)
+        elif _is_answer(reply):
+            self._answered_at, self._busy_since = now, None
+        self._window.on_answer(weight, sent_at, now, _shows_congestion(reply))
+        if not self._is_granting:  # guard against re-entry: a request may be answered at once
+            self._is_granting = True
+            try:
+                while self._held and self._window.has_room(self._held[0][0]):
+                    _, on_room = self._held.popleft()
+                    self._is_waking = True
+                    on_room()
+                    self._is_waking = False
+            finally:
+                self._is_granting = self._is_waking = False
+            self._check_idle()
+
+    def begin_burst(self) -> None:
+        """Count as busy until `end_burst`, because a batch will follow."""
+        self._bursts += 1
+        self.on_busy(True)
+
+    def end_burst(self) -> None:
+        self._bursts -= 1
+        self._check_idle()
+
+    @property
+    def is_congested(self) -> bool:
+        """True if requests wait for room in the window."""
+        return bool(self._held)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._held or self._window.in_flight or self._bursts)
+
+    def _check_idle(self) -> None:
+        if not self.is_busy:
+            self.on_busy(False)
+
+    def _on_busy(self, now: float) -> None:
+        # An overload rejection shows that the cluster is alive. Count it as a reply for up to
+        # OVERLOAD_GRACE_S, so that queued operations do not time out.
+        if self._busy_since is None:
+            self._busy_since = now
+        if now < self._busy_since + OVERLOAD_GRACE_S:
+            self._answered_at = now
+
+
+class _TrackedRequest:
+    __slots__ = (
+        "_awaits",
+        "_busy",
+        "_message",
+        "_on_answer",
+        "_partial",
+        "_pause_s",
+        "_rows",
+        "_sent_at",
+        "_since",
+        "_timeout_s",
+        "_traffic",
+        "_weight",
+    )
+
+    def __init__(
+        self,
+        traffic: FlowControl,
+        message: Any,
+        weight: int,
+        timeout_s: float,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+    ) -> None:
+        self._awaits = awaits
+        self._traffic = traffic
+        self._message = message
+        self._weight = weight
+        self._timeout_s = timeout_s
+        self._since = since
+        self._on_answer = on_answer
+        self._pause_s = PAUSE_S
+        self._busy: Refused | None = None
+        self._partial: Any = None  # results so far; those of `_rows` are still pending
+        self._rows: list[int] = []
+
+    def send(self) -> None:
+        traffic = self._traffic
+        self._sent_at = traffic.began(self._weight, self._since)
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(self._since, self._timeout_s))
+        traffic.session.ask(self._message, left_s, self._on_reply)
+
+    def resume(self, channel: Channel, sent_at: float) -> Request:
+        traffic = self._traffic
+        now = traffic.began(self._weight, self._since)
+        self._sent_at = sent_at
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self._timeout_s) - (now - sent_at))
+        return Request(traffic.session, self._message, left_s, self._on_reply, sent_to=channel)
+
+    def _on_reply(self, reply: Any) -> None:
+        self._traffic.ended(self._weight, self._sent_at, reply)
+        if isinstance(reply, Refused):
+            self._on_refused(reply)
+        elif reply.failures or self._partial is not None:
+            self._on_failures(reply)
+        else:
+            self._on_answer(reply, True)
+
+    def _on_refused(self, reply: Refused) -> None:
+        if reply.code in BUSY:
+            if self._busy is None or reply.code == Code.OVERLOADED:
+                self._busy = reply
+            if self._schedule_retry():
+                return
+            reply = self._busy  # overload is a more useful error than a time-out
+        if self._partial is not None:
+            reply = refused(self._partial, self._rows, reply)
+        self._on_answer(reply, True)
+
+    def _on_failures(self, reply: Any) -> None:
+        if self._partial is not None:
+            reply = with_retried(self._partial, self._rows, reply, is_strict(self._message))
+        again = overloaded_rows(reply)
+        is_retrying = bool(again) and self._schedule_retry()
+        if is_retrying:
+            before = self._rows or range(len(self._message.keys))
+            still = set(again)
+            rows = [at for at, row in enumerate(before) if row in still]
+            self._narrow(rows)
+            self._partial, self._rows = reply, again
+        self._on_answer(reply, not is_retrying)
+
+    def _narrow(self, rows: list[int]) -> None:
+        self._weight = self._weight * len(rows) // len(self._message.keys)
+        self._message = select_rows(self._message, rows)
+
+    def _send_again(self) -> None:
+        # A cancelled put must not be resent, because it could overwrite a later write.
+        before = self._rows or list(range(len(self._message.keys)))
+        rows = [at for at, row in enumerate(before) if self._awaits(row)]
+        if len(rows) < len(before):
+            if self._partial is None:
+                self._partial = refused_reply(self._message, ABANDONED)
+            if not rows:
+                self._on_answer(self._partial, True)
+                return
+            self._narrow(rows)
+            self._rows = [before[at] for at in rows]
+        self.send()
+
+    def _schedule_retry(self) -> bool:
+        """Schedule a retry and return True, or return False if it could not finish in time."""
+        # A retry that times out would turn a definite rejection into an unknown outcome. Assume
+        # that its reply takes as long as the previous one.
+        traffic = self._traffic
+        now = traffic.loop.time()
+        again_at, took_s = now + self._pause_s, now - self._sent_at
+        if again_at + took_s >= traffic.ends_at(self._since, self._timeout_s):
+            return False
+        self._pause_s = min(self._timeout_s / 8, 2 * self._pause_s)
+        traffic.loop.call_at(again_at, self._send_again)
+        return True
+
+
+def _is_answer(reply: Any) -> bool:
+    if not reply.failures:
+        return True
+    indefinite = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]
+    return len(indefinite) < count_of(reply)
+
+
+def _shows_congestion(reply: Any) -> bool:
+    if isinstance(reply, Refused):
+        return reply.code in BUSY or reply.code == Code.UNKNOWN
+    return bool(reply.failures) and any(
+        failure.code in (Code.UNKNOWN, Code.OVERLOADED) for failure in reply.failures
+    )

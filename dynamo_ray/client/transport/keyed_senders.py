@@ -1,0 +1,73 @@
+"""The fast path of a client that routes by key: a pipelined sender for each coordinator.
+
+Routing divides a client's concurrent operations among many coordinators, so batches would hold one
+or two keys and cost more than they save. Operations are therefore sent one by one from C, also
+while others are in flight, until one coordinator has enough of them for batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from dynamo_ray.client.arguments import Row
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.native import module
+from dynamo_ray.process import runtime
+
+FULL_S = 0.1  # how long a coordinator's operations are batched after its pipeline was full
+MAX_VALUE_BYTES = 16 * 1024  # larger values need the slow path's flow control
+
+
+class KeyedSenders:
+    """Chooses the sender for each key. `open_sender` prepares a channel's sender for use."""
+
+    def __init__(self, traffic: FlowControl, open_sender: Callable[[Channel | None], Any]) -> None:
+        self._traffic = traffic
+        self._open_sender = open_sender
+        self._capacity: int = getattr(module(), "MAX_PIPELINED", 0)
+        self._batched_until: dict[Channel | None, float] = {}
+        self._missed = b""  # the last key for which a blocking caller found no lent connection
+
+    def submit(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
+        """Send an operation and return its future, or return None if it needs the slow path."""
+        channel = self._traffic.session.channels.first_for(row[0])
+        if self._traffic.is_congested or (self._batched_until and self._is_batching(channel)):
+            return None
+        sender = _sender_of(channel)
+        if not (sender and sender.is_open and sender.is_used and sender.is_pipelined):
+            if (sender := self._open_sender(channel)) is None:
+                return None
+        if sender.waiting == self._capacity:
+            self._batched_until[channel] = runtime.monotonic() + FULL_S
+        elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:
+            return None
+        return sender.submit(row, options, is_exact)
+
+    def _is_batching(self, channel: Channel | None) -> bool:
+        now, until = runtime.monotonic(), self._batched_until
+        if until[oldest := next(iter(until))] < now:
+            del until[oldest]
+        return now <= until.get(channel, -inf)
+
+    def lent_for(self, key: bytes) -> Any:
+        """Return the sender for `key` if its connection is lent. Runs in a caller's thread."""
+        sender = _sender_of(self._traffic.session.channels.for_key(key))
+        if sender is not None and sender.has_loan and sender.is_open:
+            return sender
+        self._missed = key
+        return None
+
+    def to_lend(self) -> Any:
+        """Return the sender that a blocking caller has missed last, or None."""
+        channels = self._traffic.session.channels
+        channel = channels.for_key(self._missed)
+        return self._open_sender(channel) if channel is channels.first_for(self._missed) else None
+
+
+def _sender_of(channel: Channel | None) -> Any:
+    connection = getattr(channel, "connection", None)
+    return None if connection is None else connection.interceptor

@@ -1,0 +1,541 @@
+"""Build requests for client operations, and convert the replies into results.
+
+The result of a put is its new context, and that of a failed operation is a DynamoError. The result
+of a single get is a tuple from which the client builds a `Found`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from dynamo_ray.client.arguments import (
+    BYTES_PER_REQUEST,
+    KEYS_PER_BATCH,
+    KEYS_PER_REQUEST,
+    Row,
+    longest_of,
+    rows_from,
+    rows_that_fit,
+    size_of,
+    types_of,
+)
+from dynamo_ray.client.results import Found
+from dynamo_ray.client.transport.batching import (
+    Batch,
+    BatchOptions,
+    Columns,
+    IsAwaited,
+    OnAnswer,
+    Rows,
+)
+from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
+from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
+from dynamo_ray.core.client.attempts import columns_of, with_columns
+from dynamo_ray.core.client.window import KEY_WEIGHT
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Code,
+    Failure,
+    GetDone,
+    PutDone,
+    Refused,
+)
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import (
+    AnswerTooLongError,
+    DynamoError,
+    KeyTooLargeError,
+    OverloadedError,
+    ValueTooLargeError,
+)
+from dynamo_ray.resolvers import Resolver
+from dynamo_ray.wire.flush_scheduler import scheduler_for
+
+MAX_BATCHES = 1000  # maximum number of queues: one per client, set of options and coordinator
+# Maximum requests in flight per multi-key call. Together they stay well below a connection's
+# send-buffer limit.
+PARTS_IN_FLIGHT = 6
+# Memory overhead of a queued operation, in bytes: its task, coroutines and future.
+OPERATION_BYTES = 1500
+# This many concurrent multi-key calls are exempt from the memory limit for queued operations.
+EXEMPT_CALLS = 100
+
+# Returns a list with one result per operation in a reply.
+ResultsOf = Callable[[Any], list[Any]]
+
+
+class OperationKind(ABC):
+    is_write: bool
+    key_weight = KEY_WEIGHT
+    answer: type  # the reply type, unless the whole request was refused
+
+    def __init__(self, traffic: FlowControl) -> None:
+        self._traffic = traffic
+        self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
+        self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
+
+    @abstractmethod
+    def message(self, columns: Columns, options: BatchOptions) -> Any: ...
+
+    @abstractmethod
+    def results(self, reply: Any) -> list[Any]:
+        """Return a list with one result per operation in `reply`."""
+
+    @abstractmethod
+    def weight(self, columns: Columns) -> int:
+        """Estimate the network bytes of the batch of operations `columns`, for flow control."""
+
+    # ---- single-key operations
+
+    def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
+        """Queue one operation for batching, and return a future for its result.
+
+        Each client has its own queue, so a busy client does not delay the others. Raises
+        OverloadedError if the queues are full, and KeyTooLargeError or ValueTooLargeError.
+        """
+        self.check(row)
+        if self._traffic.is_full:
+            raise self._traffic.full()
+        channels = self._traffic.channels
+        if channels is not None and channels.is_spread:
+            channels.on_operations(1)
+            return self._batch(options, (client, channels.for_key(row[0]))).add(row)
+        last = self._last
+        if last is None or last[0] is not client or last[1] is not options:
+            last = self._last = client, options, self._batch(options, client)
+        return last[2].add(row)
+
+    def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
+        """Return the queue in which `client` batches its operations that have these `options`."""
+        batch = self._batches.get((client, options))
+        if batch is None:
+            if len(self._batches) >= MAX_BATCHES:
+                self._batches.clear()
+            batch = self._batches[client, options] = Batch(self, self._settle, options)
+        return batch
+
+    def check(self, row: Row) -> None:
+        """Raise KeyTooLargeError or ValueTooLargeError if an operation violates a size limit."""
+        limits = self._traffic.session.settings.limits
+        value = row[1] if self.is_write else None
+        if not 0 < len(row[0]) <= limits.key_bytes:
+            raise KeyTooLargeError(limits.key_bytes, len(row[0]))
+        if value is not None and len(value) > limits.value_bytes:
+            raise ValueTooLargeError(limits.value_bytes, len(value))
+
+    def _refused(self, columns: Columns) -> dict[int, DynamoError]:
+        limits, keys = self._settings.limits, columns[0]
+        longest_value = longest_of(columns[1]) if self.is_write else 0
+        is_short = longest_of(keys) <= limits.key_bytes and longest_value <= limits.value_bytes
+        if is_short and all(keys):
+            return {}
+        refused: dict[int, DynamoError] = {}
+        for at, row in enumerate(zip(*columns, strict=True)):
+            try:
+                self.check(row)
+            except (KeyTooLargeError, ValueTooLargeError) as error:
+                refused[at] = error
+        return refused
+
+    # ---- the BatchSender protocol
+
+    @property
+    def is_used(self) -> bool:
+        traffic = self._traffic
+        if traffic.channels is not None and traffic.channels.routes_by_key and traffic.is_busy:
+            return True
+        sender = traffic.single_sender
+        return sender is not None and sender.waiting > 0
+
+    def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
+        count = self._fit_count(columns, 0, KEYS_PER_BATCH) if len(columns[0]) > 1 else 1
+        weight = self.weight(rows_from(columns, 0, count))
+        return count if self._traffic.has_room(weight, on_room) else 0, weight
+
+    def send(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+        weight: int = 0,
+    ) -> None:
+        message, weight = self.message(columns, options), weight or self.weight(columns)
+        self._traffic.ask(message, weight, options.timeout_s, since, on_answer, awaits)
+
+    def resume(
+        self,
+        channel: Channel,
+        row: Row,
+        options: BatchOptions,
+        future: asyncio.Future[Any],
+        sent_at: float,
+    ) -> Request:
+        columns = tuple(zip(row))
+        settle = partial(settle_one, self._settle, future)
+        return self._traffic.resume(
+            channel,
+            self.message(columns, options),
+            self.weight(columns),
+            options.timeout_s,
+            sent_at,
+            settle,
+            lambda row: not future.done(),
+        )
+
+    def left_s(self, since: float, timeout_s: float) -> float:
+        return self._traffic.left_s(since, timeout_s)
+
+    def ends_at(self, since: float, timeout_s: float) -> float:
+        return self._traffic.ends_at(since, timeout_s)
+
+    def begin_burst(self) -> None:
+        self._traffic.begin_burst()
+
+    def end_burst(self) -> None:
+        self._traffic.end_burst()
+
+    def hold(self, rows: Rows) -> None:
+        self._traffic.hold(self._size(rows))
+
+    def release(self, rows: Rows) -> None:
+        self._traffic.hold(-self._size(rows))
+
+    def _size(self, rows: Rows) -> int:
+        size = sum([len(row[0]) for row in rows]) + OPERATION_BYTES * len(rows)
+        return size + sum([len(row[1] or b"") for row in rows]) if self.is_write else size
+
+    def unsent(self, since: float) -> Refused:
+        return self._traffic.unsent(since)
+
+    def _settle(self, reply: Any, futures: Sequence[asyncio.Future[Any]], is_last: bool) -> None:
+        results = self.settled(reply, len(futures))
+        is_good = not getattr(reply, "failures", True)
+        for result, future in zip(results, futures, strict=True):
+            if future.done():
+                continue
+            if is_good or not isinstance(result, DynamoError):
+                future.set_result(result)
+            elif is_last or not isinstance(result, OverloadedError):
+                future.set_exception(result)
+
+    # ---- multi-key calls
+
+    async def many(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
+    ) -> list[Any]:
+        """Send many operations, and return the result or the error of each.
+
+        `since` is when the call began. `results_of` replaces the method `results`.
+        """
+        since = self._traffic.loop.time() if since is None else since
+        if refused := self._refused(columns):
+            rest = [at for at in range(len(columns[0])) if at not in refused]
+            valid_columns = tuple([[column[at] for at in rest] for column in columns])
+            sent = await self.many(valid_columns, options, since, results_of)
+            results = refused | dict(zip(rest, sent, strict=True))
+            return [results[at] for at in range(len(columns[0]))]
+        traffic, held = self._traffic, 0
+        if traffic.calls >= EXEMPT_CALLS:
+            if traffic.is_full:
+                return [traffic.full()] * len(columns[0])
+            held = self.weight(columns)
+        traffic.calls += 1
+        traffic.hold(held)
+        parts: list[_Part] = []
+        try:
+            return await self._send_parts(columns, options, since, results_of, parts)
+        finally:
+            for part in parts:
+                part.results.cancel()  # if the caller has gone, send nothing more
+            traffic.calls -= 1
+            traffic.hold(-held)
+
+    async def _send_parts(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        results_of: ResultsOf | None,
+        parts: list[_Part],
+    ) -> list[Any]:
+        at, turn = 0, scheduler_for(self._traffic.loop)
+        while at < len(columns[0]):
+            if len(parts) >= PARTS_IN_FLIGHT:
+                await parts[-PARTS_IN_FLIGHT].results
+            count = self._fit_count(columns, at, KEYS_PER_REQUEST)
+            since = self._traffic.since(since, options.timeout_s)
+            one = _Part(self, rows_from(columns, at, count), options, since, results_of)
+            parts.append(one)
+            if one.is_late or self._traffic.has_room(one.weight, one.send):
+                turn.now(one.send)  # the cluster processes it while we build the next one
+            else:
+                await one.wait()  # limits each call to one queued request
+            at += count
+        results: list[Any] = []
+        for one in parts:
+            results += await one.results
+        return results
+
+    def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
+        if not isinstance(reply, self.answer):
+            refused = (
+                reply
+                if isinstance(reply, Refused)
+                else Refused(
+                    Code.UNKNOWN,
+                    "internal error: the coordinator sent a reply of an unexpected type, "
+                    f"{type(reply).__name__} instead of {self.answer.__name__}",
+                )
+            )
+            return [self.error_of_request(refused) for _ in range(count)]
+        results = (results_of or self.results)(reply)
+        for failure in reply.failures:  # type: ignore[attr-defined]
+            results[failure.index] = self.error_of(failure)
+        return results
+
+    def error_of(self, failure: Failure) -> DynamoError:
+        return error_of_key(
+            failure, self.is_write, self._settings.limits, self._traffic.retry_after_s
+        )
+
+    def error_of_request(self, refused: Refused) -> DynamoError:
+        quorum = self._settings.w if self.is_write else self._settings.r
+        return error_of_request(refused, self.is_write, quorum, self._traffic.retry_after_s)
+
+    @property
+    def request_bytes(self) -> int:
+        return min(BYTES_PER_REQUEST, self._settings.limits.batch_bytes)
+
+    @property
+    def _settings(self) -> Settings:
+        return self._traffic.session.settings
+
+    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
+        share = self._traffic.share
+        share_keys, left = share // self.key_weight, len(columns[0]) - start
+        if left <= share_keys + share_keys // 4:  # a small rest is not worth a request of its own
+            share_keys = left
+        keys = max(1, min(keys, self.max_keys, share_keys, self._settings.limits.batch_keys))
+        return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
+
+    @property
+    def max_keys(self) -> int:
+        """The maximum number of keys per request, to keep the reply below the frame size limit."""
+        return KEYS_PER_BATCH
+
+
+def settle_one(
+    settle: Callable[[Any, Sequence[asyncio.Future[Any]], bool], None],
+    future: asyncio.Future[Any],
+    reply: Any,
+    is_last: bool,
+) -> None:
+    settle(reply, (future,), is_last)
+
+
+class _Part:
+    def __init__(
+        self,
+        kind: OperationKind,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        results_of: ResultsOf | None,
+    ) -> None:
+        self.weight = kind.weight(columns)
+        self.results: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        self._is_sent = asyncio.Event()
+        self._kind = kind
+        self._columns = columns
+        self._options = options
+        self._since = since
+        self._results_of = results_of
+
+    async def wait(self) -> None:
+        while not self._is_sent.is_set():
+            due = self._ends_at()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due):
+                    await self._is_sent.wait()
+            if asyncio.get_running_loop().time() > due + STALL_S:
+                await asyncio.sleep(
+                    STALL_GRACE_S
+                )  # the loop was blocked; read pending replies first
+            if not self._is_sent.is_set() and self.is_late:
+                self.send()
+
+    @property
+    def is_late(self) -> bool:
+        return asyncio.get_running_loop().time() >= self._ends_at()
+
+    def _ends_at(self) -> float:
+        return self._kind.ends_at(self._since, self._options.timeout_s)
+
+    def send(self) -> None:
+        self._is_sent.set()
+        if self.results.done():
+            return
+        if self.is_late:
+            self._on_answer(self._kind.unsent(self._since), True)
+        else:
+            awaits: IsAwaited = lambda row: not self.results.done()  # noqa: E731
+            # Skip the deduplication in GetOperations.send: these keys are already distinct.
+            OperationKind.send(
+                self._kind,
+                self._columns,
+                self._options,
+                self._since,
+                self._on_answer,
+                awaits,
+                self.weight,
+            )
+
+    def _on_answer(self, reply: Any, is_last: bool) -> None:
+        if is_last and not self.results.done():
+            count = len(self._columns[0])
+            self.results.set_result(self._kind.settled(reply, count, self._results_of))
+
+
+class PutOperations(OperationKind):
+    """Sends puts and deletes, each given as a tuple (key, value, context, put id, TTL in ms)."""
+
+    is_write = True
+    answer: type = PutDone
+
+    def message(self, columns: Columns, options: BatchOptions) -> ClientPut:
+        keys, values, contexts, put_ids, ttls_ms = columns
+        return ClientPut(keys, values, contexts, put_ids, ttls_ms, options.request)
+
+    def results(self, reply: PutDone) -> list[Any]:
+        return list(reply.contexts)
+
+    def weight(self, columns: Columns) -> int:
+        return size_of(columns) + KEY_WEIGHT * len(columns[0])
+
+
+class GetOperations(OperationKind):
+    is_write = False
+    answer: type = GetDone
+
+    def __init__(self, traffic: FlowControl) -> None:
+        super().__init__(traffic)
+        self._bytes_per_key = 0.0  # moving average of the reply size per key
+
+    def message(self, columns: Columns, options: BatchOptions) -> Any:
+        return ClientGet(columns[0], options.request)
+
+    def send(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        on_answer: OnAnswer,
+        awaits: IsAwaited,
+        weight: int = 0,
+    ) -> None:
+        (requested,) = columns
+        if len(requested) == 1 or len(set(requested)) == len(requested):
+            super().send(columns, options, since, on_answer, awaits, weight)
+            return
+        once = list(dict.fromkeys(requested))
+        place = {key: at for at, key in enumerate(once)}
+        places = [place[key] for key in requested]
+
+        def spread(reply: Any, is_last: bool) -> None:
+            on_answer(_spread(reply, places), is_last)
+
+        super().send((once,), options, since, spread, lambda row: True)
+
+    def measure(self, found: Sequence[bytes | None], answered: int) -> None:
+        if answered:
+            size = size_of((found,)) / answered
+            self._bytes_per_key = (self._bytes_per_key + size) / 2 if self._bytes_per_key else size
+
+    def results(self, reply: Any) -> list[Any]:
+        self.measure(reply.states, len(reply.states) - len(reply.failures))
+        return list(zip(reply.states, reply.seals, reply.flags, strict=True))
+
+    async def find(
+        self, keys: Sequence[bytes], options: BatchOptions, resolver: Resolver | None
+    ) -> list[Any]:
+        """Read many keys, and return a Found or an error for each."""
+
+        def found_of(reply: GetDone) -> list[Any]:
+            self.measure(reply.states, len(reply.states) - len(reply.failures))
+            return Found.all_of(reply.states, reply.seals, reply.flags, resolver)
+
+        return await self.many((keys,), options, results_of=found_of)
+
+    def weight(self, columns: Columns) -> int:
+        return len(columns[0]) * (KEY_WEIGHT + int(self._bytes_per_key))
+
+    @property
+    def max_keys(self) -> int:
+        # After many missing keys the average is nearly 0, and a division by it would overflow.
+        return max(1, int(self.request_bytes / max(1.0, self._bytes_per_key)))
+
+    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
+        # Duplicates of keys in the request are free, because each key is fetched only once.
+        (requested,) = columns
+        end = start + super()._fit_count(columns, start, keys)
+        if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
+            while end < len(requested) and requested[end] in taken:
+                end += 1
+        return end - start
+
+    async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
+        try:
+            return await self.add(row, options, client)
+        except AnswerTooLongError:  # possibly caused by other keys in the batch; retry alone
+            (result,) = await self.many((row,), options)
+            if isinstance(result, DynamoError):
+                raise result from None
+            return result
+
+    async def many(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
+    ) -> list[Any]:
+        since = self._traffic.loop.time() if since is None else since
+        (keys,) = columns
+        most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
+        results = await super().many(columns, options, since, results_of)
+        if AnswerTooLongError not in types_of(results):
+            return results
+        long = [i for i, one in enumerate(results) if isinstance(one, AnswerTooLongError)]
+        if len(long) > 1:
+            half = (min(len(long), most) + 1) // 2
+            for at in range(0, len(long), half):
+                some = long[at : at + half]
+                again = await self.many(([keys[i] for i in some],), options, since, results_of)
+                for i, result in zip(some, again, strict=True):
+                    results[i] = result
+        return results
+
+
+def _spread(reply: Any, places: Sequence[int]) -> Any:
+    # Duplicate keys were sent only once. Row i of the original read gets result `places[i]`.
+    if isinstance(reply, Refused):
+        return reply
+    failed = {failure.index: failure for failure in reply.failures}
+    failures = [failed[at]._replace(index=row) for row, at in enumerate(places) if at in failed]
+    spread = {name: [column[at] for at in places] for name, column in columns_of(reply).items()}
+    return with_columns(reply, failures, spread)

@@ -1,0 +1,62 @@
+"""The connections through which a client fetches the view while it can reach no coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from dynamo_ray.errors import AuthenticationError
+from dynamo_ray.process import runtime
+from dynamo_ray.wire.errors import RefusalCode, RefusedError
+from dynamo_ray.wire.peers import Address, Peer
+
+FIRST_ATTEMPTS = 3
+
+
+class Seeds:
+    """Connects to a few random addresses of members, and to more for as long as none answers."""
+
+    def __init__(self, peer_at: Callable[[Address], Peer]) -> None:
+        self.peers: list[Peer] = []
+        self._peer_at = peer_at
+        self._untried: list[Address] = []
+
+    @property
+    def have_all_failed(self) -> bool:
+        return not self._untried and all(peer.problem for peer in self.peers)
+
+    def add(self, addresses: Iterable[Address]) -> None:
+        """Add addresses, to be tried before those that were added earlier."""
+        known = {peer.address for peer in self.peers}.union(self._untried)
+        new = [address for address in dict.fromkeys(addresses) if address not in known]
+        if len(new) > FIRST_ATTEMPTS:
+            runtime.rng().shuffle(new)
+        self._untried[:0] = new
+
+    def try_more(self) -> None:
+        """Double the number of addresses that are being tried."""
+        count = max(FIRST_ATTEMPTS, len(self.peers))
+        addresses, self._untried = self._untried[:count], self._untried[count:]
+        for peer in map(self._peer_at, addresses):
+            self.peers.append(peer)
+            peer.start()
+
+    def raise_if_refused(self) -> None:
+        """Raise AuthenticationError if any address rejected this client's credentials."""
+        # Call this only after all have failed. One rejection alone proves nothing, because an
+        # outdated address may now belong to another cluster.
+        for peer in self.peers:
+            problem = peer.problem
+            if isinstance(problem, RefusedError) and problem.code is not RefusalCode.BUSY:
+                raise AuthenticationError(_refusal(problem, peer.address)) from problem
+
+    def close(self) -> None:
+        """Close all connections, and forget all addresses."""
+        peers, self.peers, self._untried = self.peers, [], []
+        for peer in peers:
+            peer.close()
+
+
+def _refusal(problem: RefusedError, address: Address) -> str:
+    if problem.code is RefusalCode.CERTIFICATE:  # the client rejected the member's certificate
+        return problem.sentence
+    return f"{address[0]}:{address[1]} refused the connection: {problem}"

@@ -1,0 +1,385 @@
+"""A client's session: coordinator discovery, connections and failover within one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import math
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from functools import partial
+from typing import Any
+
+from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
+from dynamo_ray.client.transport.failover import Request, ask_local
+from dynamo_ray.client.transport.seeds import Seeds
+from dynamo_ray.core.membership.cluster_config import Charter, CharterError, charter_from
+from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.membership.slots import Placement, placed
+from dynamo_ray.core.messages.kinds import VIEW
+from dynamo_ray.core.settings import Limits, Settings
+from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.process import forks, runtime
+from dynamo_ray.wire.connections import CLOSED_HERE, Connection
+from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.options import Options, ignore
+from dynamo_ray.wire.peers import Hooks, Peer
+
+REFRESH_S = 5.0
+MIN_REFRESH_S = 0.5
+LOST_S = 0.05
+FIND_S = 3.0
+VIEW_TIMEOUT_S = 0.5
+AVOID_S = 0.2
+CONNECT_WAIT_S = 0.05
+SHOWN_ADDRESSES = 8
+# The most permissive limits, used until the charter is known. The cluster still checks sizes.
+LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
+
+Address = tuple[str, int]
+Find = Callable[[], Awaitable[Sequence[Address]]]
+
+_log = logging.getLogger("dynamo_ray.client")
+
+
+class Session:
+    def __init__(
+        self,
+        seeds: Sequence[tuple[str, int]],
+        credentials: Credentials | None,
+        channels: dict[str, Channel] | None = None,
+        options: Options | None = None,
+        opens: OpenChannel | None = None,
+        find: Find | None = None,
+    ) -> None:
+        """Create a session that uses the given `channels`, or else connects to `seeds` over TCP.
+
+        - `opens`: a function that opens a channel to a coordinator that joins later.
+        - `find`: a function that looks up the cluster's current addresses. It is called when no
+          known member answers.
+        """
+        forks.notice()  # a forked process sends nothing before it has a session of its own
+        self.view = View()
+        self._charter: Charter | ValueError = CharterError(
+            "the client has not yet received the cluster's charter (its id and settings); try "
+            "again once the client is connected"
+        )
+        self.settings = (
+            LOOSE_SETTINGS  # replaced by the cluster's settings once the charter is known
+        )
+        self._charter_json = ""  # as it was received
+        self._digest = b""  # of the last view that a member sent
+        self._cluster_id: str | None = None
+        self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
+        self._seeds = list(seeds)
+        self._credentials = credentials
+        self._options = options or Options(interval_s=1.0)
+        self._is_remote = not channels
+        self._follows = self._is_remote or opens is not None
+        opens = self._peer_of if self._is_remote else opens
+        turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
+        self._channels = Channels(channels or {}, opens, turn, ring)
+        self._seed_peers = Seeds(self._peer)
+        self._second_peer: Peer | None = None
+        self._pending = 0
+        self._idle = asyncio.Event()
+        self._lost = asyncio.Event()
+        self._connected = asyncio.Event()
+        self._refreshing: asyncio.Task[None] | None = None
+        self._find = find
+        self._finding: asyncio.Task[None] | None = None
+        self._find_at = 0.0
+
+    @property
+    def channels(self) -> Channels:
+        return self._channels
+
+    @property
+    def options(self) -> Options:
+        return self._options
+
+    @property
+    def is_connected(self) -> bool:
+        return any(channel.connected for channel in self._channels.values())
+
+    @property
+    def cluster_key(self) -> Hashable:
+        """An identifier of this session's cluster, credentials and kind of transport.
+
+        Clients whose sessions have equal identifiers can share one session.
+        """
+        transports = frozenset(type(channel) for channel in self._channels.values())
+        return self._cluster_id, self._credentials, transports
+
+    def adopt(self, other: Session) -> None:
+        self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
+        self._find = self._find or other._find
+
+    async def open(self, timeout_s: float, members_only: bool = False) -> None:
+        """Fetch the view from any member, then connect to a coordinator unless `members_only`.
+
+        Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
+        """
+        try:
+            if self._is_remote:
+                await self._connect(timeout_s, members_only)
+            else:
+                await self._fetch_charter(timeout_s)
+        except BaseException:  # also a cancellation, or the peers would reconnect forever
+            self.close()
+            raise
+        if self._follows:
+            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_loop())
+
+    async def _connect(self, timeout_s: float, members_only: bool) -> None:
+        assert self._credentials is not None
+        seeds = self._seed_peers
+        seeds.add(self._seeds)
+        seeds.try_more()
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while not await self._refresh():
+            is_late = asyncio.get_running_loop().time() > deadline
+            if is_late or seeds.have_all_failed:
+                seeds.raise_if_refused()
+            if is_late:
+                problems = [str(peer.problem) for peer in seeds.peers if peer.problem]
+                why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
+                raise ClusterNotFoundError(
+                    f"no cluster answers at {self._seed_addresses()} ({why}); "
+                    "check the address, and that the cluster is running"
+                )
+            seeds.try_more()
+        if not members_only:
+            await self._first_coordinator(deadline)
+
+    def _seed_addresses(self) -> str:
+        shown = ", ".join(f"{host}:{port}" for host, port in self._seeds[:SHOWN_ADDRESSES])
+        more = len(self._seeds) - SHOWN_ADDRESSES
+        return f"{shown} and {more} more" if more > 0 else shown
+
+    def close(self) -> None:
+        """Close all connections. Requests in flight end with an unknown outcome."""
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+        if self._finding is not None:
+            self._finding.cancel()
+        self._seed_peers.close()
+        if self._second_peer is not None:
+            self._second_peer.close()
+        self._channels.close()
+
+    async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
+        """Open a second connection to a coordinator, or return None if that fails.
+
+        The caller must close it before it opens another one.
+        """
+        self._second_peer = peer = self._peer(coordinator.address)
+        if await peer.wait_connected(timeout_s):
+            return peer
+        peer.close()
+        return None
+
+    async def drain(self, timeout_s: float) -> None:
+        if self._pending:
+            self._idle.clear()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._idle.wait(), timeout_s)
+
+    def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+        here = self._channels.here
+        if here is None:
+            Request(self, message, timeout_s, on_answer)
+        else:
+            ask_local(self, here, message, timeout_s, on_answer)
+
+    async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
+        for channel in self.ordered():
+            answer = await call_channel(channel, kind, fields, timeout_s)
+            if answer is not None:
+                return answer
+        raise ClusterNotFoundError(
+            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
+        )
+
+    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
+        ordered = self._channels.ordered(keys)
+        if not ordered or not ordered[0].connected:
+            self._lost.set()
+        return ordered
+
+    def slowest_round_trip_s(self, channel: Channel) -> float:
+        return self._channels.slowest_round_trip_s(channel)
+
+    async def _first_coordinator(self, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        while not self.is_connected:
+            if loop.time() > deadline:
+                raise ClusterNotFoundError(
+                    f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
+                    "reached; check with `dynamo-ray status` that the coordinators are up"
+                )
+            await asyncio.sleep(0.005)
+            if not len(self._channels):
+                await self._refresh()
+            self._channels.update()
+
+    async def _fetch_charter(self, timeout_s: float) -> None:
+        for channel in self._channels.values():
+            answer = await call_channel(channel, VIEW, (), timeout_s)
+            if answer is not None:
+                self.learn(answer)
+                if hasattr(channel, "follow_settings"):  # a coordinator in this process
+                    channel.follow_settings(self.learn)
+                return
+        raise ClusterNotFoundError(
+            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
+        )
+
+    async def _refresh_loop(self) -> None:
+        # Start with a short interval, because the first member to answer may not yet know all
+        # members of a new cluster.
+        pause_s = MIN_REFRESH_S
+        while True:
+            if not all(channel.connected for channel in self._channels.values()):
+                pause_s = MIN_REFRESH_S
+            # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._lost.wait()
+            pause_s = min(REFRESH_S, 2 * pause_s)
+            await asyncio.sleep(LOST_S)
+            self._lost.clear()
+            self._channels.update()  # the refresh may wait long for silent coordinators
+            if not await self._refresh() and self._is_remote:
+                self._try_nodes()
+                await self._ask_for_view(self._seed_peers.peers)
+            self._channels.update()
+
+    def _try_nodes(self) -> None:
+        nodes = [(record.host, record.port) for record in self.view.nodes().values()]
+        self._try([*self._seeds, *nodes])
+        now = asyncio.get_running_loop().time()
+        if self._find is not None and now >= self._find_at:
+            self._find_at = math.inf  # no new lookup until this one finishes
+            self._finding = asyncio.get_running_loop().create_task(self._look_up(self._find))
+
+    async def _look_up(self, find: Find) -> None:
+        try:
+            self._try(await find())
+        except Exception as error:
+            _log.debug("failed to look up the cluster's addresses: %s", error)
+        self._find_at = asyncio.get_running_loop().time() + FIND_S
+
+    def _try(self, addresses: Sequence[Address]) -> None:
+        self._seed_peers.add(addresses)
+        self._seed_peers.try_more()
+
+    @property
+    def charter(self) -> Charter:
+        """The cluster's charter, as received from a member.
+
+        Raises CharterError if it has not been received, or if this release cannot read its format.
+        """
+        # Reads and writes do not need the charter, so they work even if this raises.
+        if isinstance(self._charter, ValueError):
+            raise self._charter
+        return self._charter
+
+    def placement(self) -> Placement:
+        """Return the owners of all slots according to this session's view of the cluster."""
+        return placed(self.charter, self.view)
+
+    def _ring(self) -> Ring | None:
+        return None if isinstance(self._charter, ValueError) else self.placement().ring
+
+    async def _refresh(self) -> bool:
+        """Fetch the view from a coordinator, or else from a seed. Return whether one answered."""
+        channels, seeds = self._channels.ordered(), self._seed_peers
+        ordered = sorted([*channels, *seeds.peers], key=self._channels.is_unhealthy)
+        source = await self._ask_for_view(ordered)
+        if source in channels:
+            seeds.close()
+        return source is not None
+
+    async def _ask_for_view(self, channels: Sequence[Channel]) -> Channel | None:
+        """Return the first of `channels` that answers, after a short wait for a connection."""
+        self._connected.clear()
+        if source := await self._ask_connected(channels):
+            return source
+        unconnected = [one for one in channels if not one.connected]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_WAIT_S):
+                await self._connected.wait()
+        return await self._ask_connected(unconnected)
+
+    async def _ask_connected(self, channels: Sequence[Channel]) -> Channel | None:
+        for one in channels:
+            if one.connected:
+                answer = await call_channel(one, VIEW, (self._digest,), VIEW_TIMEOUT_S)
+                if answer:  # it is empty if the view is unchanged
+                    self.learn(answer)
+                if answer is not None:
+                    return one
+        return None
+
+    def learn(self, fields: list[Any]) -> None:
+        try:
+            self.view = merge_views(self.view, view_from(fields[0]))
+            if fields[1] != self._charter_json:
+                self._learn_charter(fields[1])
+        except (ValueError, TypeError, IndexError):
+            return
+        self._digest = fields[2] if len(fields) > 2 else self._digest
+        self._channels.follow(self.view)
+
+    def _learn_charter(self, text: str) -> None:
+        parsed = dict(json.loads(text))
+        self._charter_json, self._cluster_id = text, parsed.get("cluster_id")
+        try:
+            self._charter = charter = charter_from(parsed)
+            self.settings = charter.settings
+        except ValueError as error:  # the charter of a newer release may have unknown settings
+            self._charter = error
+
+    def _peer_of(self, record: MemberRecord) -> Peer:
+        peer = self._peer((record.host, record.port), record.name)
+        peer.start()
+        return peer
+
+    def _peer(self, address: Address, name: str = "") -> Peer:
+        assert self._credentials is not None
+        on_heard = partial(self._channels.on_heard, name)
+        hooks = Hooks(partial(self._on_up, name), self._on_down, on_heard)
+        return Peer(
+            address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self._options
+        )
+
+    def _on_up(self, name: str, connection: Connection) -> None:
+        self._connected.set()
+        self._channels.on_connected(name, connection.own_host)
+
+    def _on_down(self, reason: str) -> None:
+        if reason != CLOSED_HERE:
+            self._lost.set()
+        self.on_lost()
+
+    def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
+        self._channels.deprioritize(channel, is_alive)
+        self._lost.set()
+
+    def mark_failed(self, channel: Channel) -> None:
+        # A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
+        # requests. It may also have left the cluster.
+        loop = asyncio.get_running_loop()
+        avoid_until = loop.time() + AVOID_S
+        self.mark_silent(channel, lambda: loop.time() > avoid_until)
+
+    def begun(self) -> None:
+        self._pending += 1
+
+    def ended(self) -> None:
+        self._pending -= 1
+        if not self._pending:
+            self._idle.set()

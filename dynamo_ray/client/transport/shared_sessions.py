@@ -1,0 +1,96 @@
+"""Shares one session among all clients of the same cluster in an event loop.
+
+A new client first opens its own session, so that it fails immediately if the cluster is unreachable
+or the token is wrong. If the loop already has a session with that cluster, the client then switches
+to it and closes its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from weakref import WeakValueDictionary
+
+from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
+from dynamo_ray.client.exact.waits import SessionWaits
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.operations import GetOperations, PutOperations
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.single_requests import SingleRequests
+from dynamo_ray.client.update_queue import UpdateLock, UpdateQueue
+from dynamo_ray.first_seen.client import Unfinished
+
+
+class SharedSession:
+    on_trace: object = None  # the function that gets the traces of this session's requests
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.loop = asyncio.get_running_loop()
+        self.traffic = FlowControl(session)
+        self.puts = PutOperations(self.traffic)
+        self.gets = GetOperations(self.traffic)
+        self.exact_gets = ExactGets(self.traffic)
+        self.single_requests = SingleRequests(self.traffic, self.puts, self.gets, self.exact_gets)
+        self.turns = UpdateQueue(self.loop)
+        self.unfinished_claims = Unfinished()
+        self.exact_writes = ExactWrites(self.traffic)
+        self.exact_locks = UpdateQueue(self.loop)
+        self.waits = SessionWaits(session, self.exact_gets)
+        self._users = 1
+
+    async def turn(
+        self, locks: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
+    ) -> UpdateLock:
+        """Acquire and return the lock that serializes this process's `update` calls of `key`.
+
+        `locks` holds the per-key locks. The wait counts against `budget`, the update's time limit.
+        """
+        budget.begin(self.traffic.overall_s(timeout_s))
+        with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
+            return await locks.take(key, left_s)
+
+    def merge(self, other: SharedSession) -> None:
+        self._users += 1
+        self.session.adopt(other.session)
+        other.session.close()
+
+    async def leave(self, wait_s: float) -> None:
+        self._users -= 1
+        self.waits.end_closed()
+        if not self._users:
+            self.waits.close()
+            if _sessions.get(_key(self)) is self:
+                del _sessions[_key(self)]
+            await self.session.drain(wait_s)
+            self.session.close()
+
+
+_sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
+
+
+def share_session(shared: SharedSession) -> SharedSession:
+    """Return the session that a newly connected client should use.
+
+    This is the event loop's existing session with the same cluster, if there is one. Otherwise it
+    is the client's own session `shared`, which later clients will then reuse.
+    """
+    # If OpenTelemetry is configured, `with_spans` makes the session record operations as spans.
+    from dynamo_ray.client.tracing.spans import with_spans  # avoids a circular import
+
+    return with_spans(_find_or_add(shared))
+
+
+def _find_or_add(shared: SharedSession) -> SharedSession:
+    key = _key(shared)
+    known = _sessions.get(key)
+    if known is None or known.loop is not shared.loop or not known.session.is_connected:
+        _sessions[key] = shared
+        return shared
+    known.merge(shared)
+    return known
+
+
+def _key(shared: SharedSession) -> Hashable:
+    return id(shared.loop), shared.session.cluster_key

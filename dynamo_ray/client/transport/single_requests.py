@@ -1,0 +1,238 @@
+"""The client's fast path: send a single operation from C when nothing else is in flight.
+
+Callers in the event loop get a future. Blocking callers (direct.py) send and receive in their own
+threads, on a connection that the event loop lends them until it needs the connection again. A
+client that routes by key also sends concurrent operations this way (keyed_senders.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.failover import HEDGE_S, LATE_REPLY_S, hedge_s
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.keyed_senders import KeyedSenders
+from dynamo_ray.client.transport.operations import OperationKind
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.native import module
+from dynamo_ray.process import runtime
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.event_loop import LeasingLoop
+
+POLL_S = HEDGE_S / 4
+MIN_POLL_S = 0.01
+MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
+# Concurrent operations are more efficient in batches. So if two threads wanted the connection at
+# the same time, it is not lent again for this long.
+CONTENDED_S = 0.1
+UNUSED_S = 0.5  # stop lending if no caller has used a loan for this long
+
+
+class SingleRequests:
+    """Turns a session's fast path on and off, and chooses the connection that it uses."""
+
+    def __init__(
+        self,
+        traffic: FlowControl,
+        puts: OperationKind,
+        gets: OperationKind,
+        exact_gets: OperationKind,
+    ) -> None:
+        self.sender: Any = None
+        self.wants_loan = False  # a blocking caller is likely to use a lent connection
+        self._used_at = -math.inf
+        self._traffic = traffic
+        self._kinds = {ClientGet.KIND: gets, ClientPut.KIND: puts, ClientExact.KIND: exact_gets}
+        self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
+        self._keyed = KeyedSenders(traffic, self._open_sender)
+        self._polled: dict[Connection, Channel] = {}  # those whose sender is in use
+        self._is_polling = False
+        self._compiled: Any = getattr(module(), "Sender", None)
+        session = traffic.session
+        if self._compiled is not None and isinstance(session, Session):
+            traffic.on_busy = self._on_busy
+            session.on_lost = self._on_lost
+
+    def lend(self) -> None:
+        """Lend the current connection to blocking callers, if they want it and it is idle."""
+        sender, loop = self.sender, self._traffic.loop
+        if sender is self._keyed:
+            sender = sender.to_lend()
+        if sender is None or not self.wants_loan:
+            return
+        connection = sender.connection
+        if not isinstance(connection, Connection):  # the coordinator is in this process
+            if isinstance(loop, LeasingLoop):
+                loop.call_on_wait(partial(self._admit_guests, loop))
+        elif connection.is_idle and connection.allows_threads and _is_free(sender):
+            if (loan := connection.lend()) is not None and self._borrow(sender, loan):
+                connection.suspend(partial(self._give_back, connection))
+
+    def reclaim(self) -> None:
+        """Take back all lent connections. Their operations continue on the slow path."""
+        for connection in tuple(self._channels):
+            connection.reclaim()
+
+    def _admit_guests(self, loop: LeasingLoop) -> Callable[[], None] | None:
+        sender = self.sender
+        if not self.wants_loan:
+            loop.call_on_wait(None)
+        elif sender is not None and _is_free(sender):
+            connection = sender.connection
+            link = connection.admit_guests(loop)
+            if link is not None and self._borrow(sender, connection.lend(), link):
+                return partial(self._evict_guest, connection)
+        return None
+
+    def _evict_guest(self, connection: Any) -> None:
+        unread, _ = self._give_back(connection)
+        if unread:
+            self._traffic.loop.call_soon(connection.data_received, unread)
+
+    def _borrow(self, sender: Any, *terms: Any) -> bool:
+        try:
+            sender.borrow(*terms)
+        except OSError:  # no file descriptor is left
+            return False
+        if not sender.is_used:
+            sender.is_used = True
+            self._begin(sender.connection, self._channels[sender.connection])
+        return True
+
+    def _give_back(self, connection: Connection) -> tuple[bytes, bool]:
+        sender: Any = connection.interceptor
+        reads, unread, is_closed = sender.give_back()
+        now = runtime.monotonic()
+        if reads:
+            self._used_at = now
+        self.wants_loan = now < self._used_at + UNUSED_S
+        self._resume(connection)
+        return unread, is_closed
+
+    def _on_busy(self, is_busy: bool) -> None:
+        channels = self._traffic.session.channels
+        if self.sender is not None and self.sender is not self._keyed:
+            self.sender.is_open = False
+        if channels.routes_by_key:
+            self.sender = self._keyed
+            return
+        self.sender = None if is_busy else self._open_sender(channels.first())
+        if self.sender is not None:
+            self._traffic.single_sender = self.sender
+
+    def _open_sender(self, channel: Channel | None) -> Any:
+        """Return the channel's sender with the current time-outs, or None if it can have none."""
+        connection = getattr(channel, "connection", None)  # a channel through Ray has none
+        if connection is None:
+            return None
+        sender: Any = connection.interceptor or self._create_sender(connection, channel)
+        self._set_timeouts(sender)
+        sender.is_open, sender.is_pipelined = True, self._traffic.session.channels.routes_by_key
+        return sender
+
+    def _set_timeouts(self, sender: Any) -> None:
+        sender.default_s = usual_s = self._traffic.usual_s
+        sender.extended_s = self._traffic.left_s(0.0, usual_s)
+
+    def _create_sender(self, connection: Connection, channel: Any) -> Any:
+        loop = self._traffic.loop
+        self._channels[connection] = channel
+        sender = self._compiled(
+            connection,
+            loop,
+            runtime.monotonic,
+            partial(self._begin, connection, channel),
+            partial(self._hand_over, connection),
+        )
+        sender.min_timeout_s = MIN_TIMEOUT_S
+        connection.interceptor = sender
+        return sender
+
+    def _begin(self, connection: Connection, channel: Channel) -> None:
+        # Mark the channel as busy, so that it stays open even if its coordinator leaves.
+        self._traffic.session.channels.begun(channel, 1)
+        self._polled[connection] = channel
+        self._schedule_poll()
+
+    def _schedule_poll(self) -> None:
+        if self._polled and not self._is_polling:
+            self._is_polling = True
+            patience_s = hedge_s(self._traffic.session, next(iter(self._polled.values())))
+            poll_s = max(MIN_POLL_S, POLL_S * patience_s / HEDGE_S)
+            self._traffic.loop.call_later(poll_s, self._poll, context=Context())
+
+    def _poll(self) -> None:
+        self._is_polling = False
+        for connection, channel in tuple(self._polled.items()):
+            self._poll_sender(connection, channel)
+        self._schedule_poll()
+        sender = self.sender
+        if sender is not None and sender is not self._keyed and not sender.waiting:
+            self._traffic.session.channels.rotate()
+            # Choose again, to rotate among coordinators. If all senders are idle and the time-out
+            # was extended, that time-out will be stale by the next operation: use the slow path.
+            self._on_busy(not self._polled and sender.extended_s > sender.default_s)
+
+    def _poll_sender(self, connection: Connection, channel: Channel) -> None:
+        session = self._traffic.session
+        sender: Any = connection.interceptor
+        count, *latencies = sender.latencies()
+        if count:
+            self._traffic.on_latencies(*latencies)
+            self._set_timeouts(sender)
+            session.channels.on_operations(count)
+        if sender.waiting:
+            # The coordinator may be near, and its nodes far away.
+            patience_s = min(HEDGE_S, self._traffic.quickest_s + hedge_s(session, channel))
+            if sender.sent_at + patience_s <= runtime.monotonic():
+                self._hand_over(connection)
+        sender.is_used = bool(count or sender.waiting or sender.has_loan)
+        if not sender.is_used:
+            del self._polled[connection]
+            session.channels.ended(channel, 1)
+
+    def _on_lost(self) -> None:
+        for connection in [one for one in self._channels if not one.connected]:
+            self._hand_over(connection)
+            self._channels.pop(connection, None)  # the retry may have found more lost connections
+
+    def _hand_over(self, connection: Connection) -> None:
+        sender: Any = connection.interceptor
+        if sender.has_loan:
+            connection.reclaim()
+        else:
+            self._resume(connection)
+
+    def _resume(self, connection: Connection) -> None:
+        sender: Any = connection.interceptor
+        if not sender.waiting:
+            return
+        channel = self._channels[connection]
+        # Detach all first, because a retry may close connections, which calls this method again.
+        for pending in list(iter(sender.detach, None)):
+            self._resume_one(connection, channel, pending)
+
+    def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
+        kind, row, options, waiter, call, sent_at = pending
+        future = waiter if isinstance(waiter, asyncio.Future) else waiter()
+        request = self._kinds[kind].resume(channel, row, options, future, sent_at)
+        left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))
+        connection.await_call(
+            call,
+            partial(request.on_reply, channel),
+            partial(request.on_failure, channel),
+            left_s + LATE_REPLY_S,
+        )
+
+
+def _is_free(sender: Any) -> bool:
+    is_in_use = sender.has_loan or sender.waiting or sender.has_caller
+    return not is_in_use and runtime.monotonic() >= sender.contended_at + CONTENDED_S

@@ -1,0 +1,106 @@
+"""Lists the exact keys of a partition, without values, by merging pages from its owners.
+
+A write is acknowledged only after a majority of owners has accepted it, so reading from any
+majority finds every acknowledged key. An owner that may have lost data does not count towards that
+majority.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, Page, RequestPage
+from dynamo_ray.core.scan.retries import StaleRingRetries
+from dynamo_ray.core.values import value
+
+
+class ExactRow(NamedTuple):
+    key: bytes
+    value: bytes
+    version: int
+    left_ms: int
+
+
+@value
+class Unsupported:
+    """Returned in place of a page if the node's release does not support the request."""
+
+
+@value
+class Listed:
+    """Effect: pass the next page of a partition's exact keys, in sorted order, to the caller.
+
+    `incomplete` lists the owners that were left out, because they failed or may have lost data.
+    """
+
+    keys: Sequence[bytes]
+    marks: Sequence[Mapping[bytes, bytes]]  # per key: owner -> encoded ballot, version and size
+    incomplete: Sequence[bytes]
+
+
+@value
+class TooFewOwners:
+    """Effect: listing a partition's exact keys failed, because no majority of owners was read.
+
+    `incomplete` lists the owners that failed or may have lost data. `is_lost` is True if a majority
+    may have lost data, in which case the partition cannot recover without an operator.
+    """
+
+    incomplete: Sequence[bytes]
+    is_lost: bool = False
+
+
+Effect = RequestPage | FetchView | Listed | TooFewOwners
+Answer = Page | EpochMismatch | Unsupported | None
+
+
+class ExactListing:
+    """The state machine that lists the exact keys of one partition, page by page."""
+
+    def __init__(self, owners: Sequence[bytes], epoch: bytes, may_wait: bool = True) -> None:
+        self._owners, self._epoch, self._may_wait = owners, epoch, may_wait
+        self._retries = StaleRingRetries()
+        self._after = b""
+
+    def start(self) -> list[Effect]:
+        return [RequestPage(node, self._after, self._epoch) for node in self._owners]
+
+    def on_ring(self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> list[Effect]:
+        self._owners, self._epoch = owners, epoch
+        return self.start()
+
+    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
+        most_without = len(self._owners) // 2
+        if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
+            return []
+        whole = {node: p for node, p in pages.items() if isinstance(p, Page) and p.complete}
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
+        may_come = [node for node, page in pages.items() if isinstance(page, Page | EpochMismatch)]
+        is_short = len(whole) <= most_without
+        waits = is_short and self._may_wait and len(may_come) > most_without
+        pause_s = self._retries.pause_s(self._epoch) if refusing or waits else None
+        if pause_s is not None:
+            return [FetchView(refusing, pause_s)]
+        incomplete = [node for node in self._owners if node not in whole]
+        if is_short:
+            heirs = sum(isinstance(page, Page) and not page.complete for page in pages.values())
+            return [TooFewOwners(incomplete, heirs > most_without)]
+        end = min((page.keys[-1] for page in whole.values() if not page.last), default=None)
+        listed = _listed(whole, end, incomplete)
+        if end is None:
+            return [listed]
+        self._after = end
+        return [listed, *self.start()]
+
+
+def _listed(pages: Mapping[bytes, Page], end: bytes | None, incomplete: Sequence[bytes]) -> Listed:
+    held: dict[bytes, dict[bytes, bytes]] = {}
+    for node, page in pages.items():
+        count = len(page.keys) if end is None else bisect_right(page.keys, end)
+        for key, mark in islice(zip(page.keys, page.states, strict=True), count):
+            held.setdefault(key, {})[node] = mark
+    keys = sorted(held)
+    return Listed(keys, [held[key] for key in keys], incomplete)

@@ -1,0 +1,158 @@
+"""Reads a whole partition from its owners and stand-ins, page by page, and merges the states.
+
+A stand-in deletes a key once it has delivered it to the owner. To avoid missing a key that is
+delivered during the read, each range of keys is read from the stand-ins first, then the owners. If
+the owners change, the current range is read again from the new owners.
+
+The result is not a consistent snapshot across keys. Nodes that could not be read are reported,
+because a write that only they hold is missing from the result.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
+
+from dynamo_ray.core.scan.retries import StaleRingRetries
+from dynamo_ray.core.values import value
+from dynamo_ray.core.versions.merge import merge
+
+
+@value
+class Page:
+    """A page of a node's sorted keys of a partition, with their states.
+
+    `last` is True if the node has no further keys. `complete` is False if the node may lack writes
+    that it acknowledged.
+    """
+
+    keys: Sequence[bytes]
+    states: Sequence[bytes]
+    last: bool
+    complete: bool = True
+
+
+@value
+class EpochMismatch:
+    """Returned in place of a page if the node disagrees on the partition's owners."""
+
+
+@value
+class RequestPage:
+    node: bytes
+    after: bytes
+    epoch: bytes | None = None  # None for a sweep's requests to stand-ins
+
+
+@value
+class FetchView:
+    """Effect: wait `after_s` seconds, fetch the view of these nodes, then call `on_ring`."""
+
+    nodes: Sequence[bytes]
+    after_s: float
+
+
+@value
+class Rows:
+    keys: Sequence[bytes]
+    states: Sequence[bytes]
+
+
+@value
+class SweepDone:
+    """Effect: report that the whole partition has been read.
+
+    `missing` holds the nodes that could not be read or may have lost writes.
+    """
+
+    # An earlier write was read if more nodes acknowledged it than are missing. For this count, an
+    # owner, its stand-in and its successor are one node.
+    missing: frozenset[bytes]
+
+
+Effect = RequestPage | FetchView | Rows | SweepDone
+
+
+class Sweep:
+    def __init__(
+        self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes = b""
+    ) -> None:
+        self._retries = StaleRingRetries()
+        self._after = b""
+        self._missing: set[bytes] = set()
+        self._place(stand_ins, owners, epoch)
+
+    def start(self) -> list[Effect]:
+        self._at_owners = False
+        return self._request(self._stand_ins) or self._request_from_owners()
+
+    def on_pages(self, pages: Mapping[bytes, Page | EpochMismatch | None]) -> list[Effect]:
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
+        for node, page in pages.items():
+            if page is None:
+                self._silent.add(node)
+            elif isinstance(page, Page):
+                self._pages[node] = page
+                if not page.complete:
+                    self._doubted.add(node)
+        if refusing:
+            pause_s = self._retries.pause_s(self._epoch)
+            if pause_s is not None:
+                return [FetchView(refusing, pause_s)]
+            self._silent.update(refusing)
+        return self._end_window() if self._at_owners else self._request_from_owners()
+
+    def on_ring(
+        self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes
+    ) -> list[Effect]:
+        """Resume reading a partition, using the nodes and epoch from a newly fetched view."""
+        if (list(stand_ins), list(owners)) == (self._stand_ins, self._owners):
+            return self._request_from_owners() if self._at_owners else self.start()
+        self._place(stand_ins, owners, epoch)
+        return self.start()
+
+    def _place(self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> None:
+        self._stand_ins, self._owners, self._epoch = list(stand_ins), list(owners), epoch
+        self._at_owners = False
+        self._pages: dict[bytes, Page] = {}
+        self._silent: set[bytes] = set()
+        self._doubted: set[bytes] = set()
+
+    def _request(self, nodes: Sequence[bytes], epoch: bytes | None = None) -> list[Effect]:
+        answered = self._silent.union(self._pages)
+        return [RequestPage(node, self._after, epoch) for node in nodes if node not in answered]
+
+    def _request_from_owners(self) -> list[Effect]:
+        self._at_owners = True
+        return self._request(self._owners, self._epoch) or self._end_window()
+
+    def _end_window(self) -> list[Effect]:
+        self._missing |= self._silent | self._doubted
+        end = min((page.keys[-1] for page in self._pages.values() if not page.last), default=None)
+        rows = merged(self._pages.values(), end)
+        effects: list[Effect] = [rows] if rows.keys else []
+        if end is None:
+            return [*effects, SweepDone(frozenset(self._missing))]
+        self._after = end
+        # Only pages of stand-ins are reused, because owners must be read after the stand-ins.
+        left = {n: rest_of(self._pages[n], end) for n in self._stand_ins if n in self._pages}
+        self._pages = {node: page for node, page in left.items() if page.keys or page.last}
+        return effects + self.start()
+
+
+def merged(pages: Iterable[Page], end: bytes | None) -> Rows:
+    held: dict[bytes, bytes] = {}
+    for page in pages:
+        count = len(page.keys) if end is None else bisect_right(page.keys, end)
+        for key, state in islice(zip(page.keys, page.states, strict=True), count):
+            other = held.setdefault(key, state)
+            if other != state:
+                held[key] = merge(other, state)
+    keys = sorted(held)
+    return Rows(keys, [held[key] for key in keys])
+
+
+def rest_of(page: Page, end: bytes) -> Page:
+    count = bisect_right(page.keys, end)
+    return Page(page.keys[count:], page.states[count:], page.last, page.complete)

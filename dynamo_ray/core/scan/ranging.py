@@ -1,0 +1,166 @@
+"""Lists one page of the keys with a prefix, by sending one request to every node.
+
+A key that exists throughout the listing appears exactly once, provided that a read quorum of its
+owners replies and their partition is not doubted. A key that is written or deleted meanwhile may or
+may not appear.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Mapping
+from functools import partial
+from itertools import islice
+
+from dynamo_ray.core.membership.ring import Ring, partition_of
+from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
+from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, summary_from
+from dynamo_ray.core.scan.listing import Unsupported
+from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
+from dynamo_ray.core.scan.retries import StaleRingRetries
+from dynamo_ray.core.values import value
+from dynamo_ray.core.versions.merge import merge
+
+
+@value
+class KeyPage:
+    """Effect: pass a page of listed keys to the caller. The next page starts after key `end`."""
+
+    keys: list[bytes]
+    end: bytes
+    last: bool
+    received: int
+    incomplete: int
+    old: int = 0
+
+
+Effect = RequestPage | FetchView | KeyPage
+Answer = Ranged | EpochMismatch | Unsupported | None
+
+
+class PrefixListing:
+    """The state machine that collects one page of the keys with a prefix from all nodes.
+
+    `needed` is the read quorum per partition. `away` holds the unreachable nodes, which are
+    skipped. Values that have expired at the wall time `now_ms` are ignored.
+    """
+
+    def __init__(
+        self, request: Range, needed: int, now_ms: int, ring: Ring, away: Collection[bytes]
+    ) -> None:
+        self._request, self._needed, self._now_ms = request, needed, now_ms
+        self._retries = StaleRingRetries()
+        self._pages: dict[bytes, Ranged] = {}
+        self._silent: set[bytes] = set()
+        self._old: set[bytes] = set()
+        self._ring, self._unreachable = ring, away
+
+    def start(self) -> list[Effect]:
+        skipped = self._silent.union(self._pages, self._unreachable)
+        nodes = [one.node for one in self._ring.members if one.node not in skipped]
+        return [RequestPage(node, self._request.after, self._ring.epoch) for node in nodes] or [
+            self._end()
+        ]
+
+    def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[Effect]:
+        if ring.epoch != self._ring.epoch:
+            # Start over, so that a slot's old and new owner are not both counted (rule same-ring).
+            self._pages.clear()
+            self._silent.clear()
+        self._ring, self._unreachable = ring, away
+        return self.start()
+
+    def has_quorum(self, pages: Mapping[bytes, Answer]) -> bool:
+        received = {node: page for node, page in pages.items() if isinstance(page, Ranged)}
+        return not self._coverage(self._pages | received)[1]
+
+    def on_late(self) -> list[Effect]:
+        return [self._end()]
+
+    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
+        for node, page in pages.items():
+            if isinstance(page, Ranged):
+                self._pages[node] = page
+            elif not isinstance(page, EpochMismatch):
+                self._silent.add(node)
+            if isinstance(page, Unsupported):
+                self._old.add(node)
+        if refusing:
+            pause_s = self._retries.pause_s(self._ring.epoch)
+            # A node that refuses again after a FetchView has an older ring, not a newer one.
+            if pause_s == 0 or (pause_s and not self.has_quorum({})):
+                return [FetchView(refusing, pause_s)]
+        return [self._end()]
+
+    def _end(self) -> KeyPage:
+        request, pages = self._request, self._pages.values()
+        end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
+        held: dict[bytes, bytes] = {}
+        join = _later if request.exact else merge
+        for node, page in self._pages.items():
+            count = len(page.keys) if end is None else bisect_right(page.keys, end)
+            for key, state in islice(zip(page.keys, page.states, strict=True), count):
+                if request.exact and not self._has_votes(node, page, key):
+                    continue
+                other = held.setdefault(key, state)
+                if other != state:
+                    held[key] = join(other, state)
+        for node, page in self._pages.items():
+            if page.cutoffs:
+                self._drop_removed(held, node, page)
+        is_visible = _exists if request.exact else partial(has_value, now_ms=self._now_ms)
+        keys = sorted(key for key, state in held.items() if is_visible(state))
+        is_last = end is None and len(keys) <= request.most
+        keys = keys[: request.most]
+        if len(keys) == request.most and not is_last:
+            end = keys[-1]
+        received, incomplete = self._coverage(self._pages)
+        return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
+
+    def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
+        """Drop the outdated exact keys whose tombstones `node` has removed in a compaction."""
+        cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
+        rows = zip(page.keys, page.states, strict=True)
+        present = {key for key, mark in rows if summary_from(mark).ballot}
+        for key in held.keys() - present:
+            cutoff = cutoffs.get(partition_of(key, self._ring.partitions), b"")
+            if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, key):
+                del held[key]
+
+    def _has_votes(self, node: bytes, page: Ranged, key: bytes) -> bool:
+        partition = partition_of(key, self._ring.partitions)
+        # A former owner may still have a key that the owners have since removed.
+        return partition not in page.doubted and node in self._ring.owners(partition)
+
+    def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
+        """Count the owners that replied for each partition, ignoring those where it is doubted.
+
+        Returns (the lowest count, the number of partitions whose count is below the read quorum).
+        """
+        ring = self._ring
+        doubted = {node: frozenset(page.doubted) for node, page in pages.items()}
+        if len(pages) == len(ring.members) and not any(doubted.values()):
+            return ring.copies, 0
+        received = [
+            sum(
+                node in doubted and partition not in doubted[node]
+                for node in ring.owners(partition)
+            )
+            for partition in range(ring.partitions)
+        ]
+        return min(received), sum(count < self._needed for count in received)
+
+
+def _later(one: bytes, other: bytes) -> bytes:
+    return max(one, other, key=_authority)
+
+
+def _authority(mark: bytes) -> tuple[bytes, int]:
+    # As in a get, a value has expired once any owner has observed that, or all have estimated it.
+    ballot, version, size = summary_from(mark)
+    return ballot, 1 if version else 0 if size == PROBABLY_EXPIRED else 2
+
+
+def _exists(mark: bytes) -> bool:
+    return summary_from(mark).version > 0

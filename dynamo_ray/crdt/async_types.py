@@ -1,0 +1,185 @@
+"""The shared set, dict and flag of an AsyncClient."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+from typing import Any
+
+from dynamo_ray.crdt.contents import (
+    checked_fields,
+    checked_items,
+    checked_name,
+    dict_of,
+    items_to_match,
+    read_fields,
+)
+from dynamo_ray.crdt.key import CrdtKey
+from dynamo_ray.crdt.logic import entries
+from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.process import runtime
+
+NO_DEFAULT: Any = object()
+
+
+class _AsyncShared:
+    def __init__(self, key: CrdtKey) -> None:
+        self._key = key
+
+    async def delete_key(self) -> None:
+        """Delete the whole key, including its record of what was removed.
+
+        Call this only once no program writes the key any more, because a concurrent change can
+        bring back all that it has read. `clear` is always safe, but leaves a small value behind.
+        """
+        await self._key.delete()
+
+    def __bool__(self) -> bool:
+        raise TypeError(f"an {type(self).__name__} has no truth value; await a read of it instead")
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._key.key!r})"
+
+
+class AsyncSharedSet(_AsyncShared):
+    """A set of str, bytes and int that many programs can change at once (`client.shared_set`).
+
+    Each change is atomic. A removal affects only the additions that it has read, so a concurrent
+    addition wins. The methods raise the errors of `get` and `put`, and WrongTypeError if the key
+    holds another type. After OperationTimeoutError, the call can be repeated.
+    """
+
+    def __init__(self, key: CrdtKey, field: str | None = None) -> None:
+        super().__init__(key)
+        self._field = field
+
+    async def read(self) -> frozenset[Any]:
+        """Return all items, from one read."""
+        value = await self._key.read()
+        items = entries.items_in(value.entries(), self._field)
+        if not items and self._field is not None:
+            if isinstance(entries.fields_in(value.entries()).get(self._field), bytes):
+                raise WrongTypeError(
+                    f"the field {self._field!r} holds no set; assign a set to it first"
+                )
+        return items
+
+    async def contains(self, item: Any) -> bool:
+        """Return whether the set contains `item`."""
+        return item in await self.read()
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        for item in await self.read():
+            yield item
+
+    async def add(self, item: Any) -> None:
+        """Add an item. This does not depend on a read."""
+        await self.update((item,))
+
+    async def update(self, *iterables: Iterable[Any]) -> None:
+        """Add the items of all iterables. This does not depend on a read."""
+        await self._key.apply(entries.add_items(checked_items(*iterables), self._field))
+
+    async def discard(self, item: Any) -> None:
+        """Remove an item if it is present."""
+        await self.difference_update((item,))
+
+    async def remove(self, item: Any) -> None:
+        """Remove an item, or raise KeyError. Concurrent calls may all find the item."""
+        if not await self._key.apply(entries.remove_items({item}, self._field)):
+            raise KeyError(item)
+
+    async def difference_update(self, *iterables: Iterable[Any]) -> None:
+        """Remove the items of all iterables."""
+        if unwanted := set().union(*map(items_to_match, iterables)):
+            await self._key.apply(entries.remove_items(unwanted, self._field))
+
+    async def intersection_update(self, *iterables: Iterable[Any]) -> None:
+        """Remove the items that are not in all iterables."""
+        if iterables:
+            kept = set.intersection(*map(items_to_match, iterables))
+            edit = entries.remove_matching(lambda one: one not in kept, self._field)
+            await self._key.apply(edit)
+
+    async def symmetric_difference_update(self, iterable: Iterable[Any]) -> None:
+        """Remove the items of `iterable` that a read finds, and add the others."""
+        items = checked_items(iterable)
+        present = (await self.read()).intersection(items)
+        added = entries.add_items([one for one in items if one not in present], self._field)
+        removed = entries.remove_items(present, self._field)
+        await self._key.apply(removed._replace(adds=added.adds))
+
+    async def clear(self) -> None:
+        """Remove all items. Items that are added concurrently stay."""
+        await self._key.apply(entries.remove_matching(lambda _: True, self._field))
+
+    async def delete_key(self) -> None:
+        if self._field is not None:
+            raise TypeError("this set is a field of a dict; remove the field from the dict instead")
+        await super().delete_key()
+
+    delete_key.__doc__ = _AsyncShared.delete_key.__doc__
+
+
+class AsyncSharedDict(_AsyncShared):
+    """A dict with str keys that many programs can change at once (`client.shared_dict`).
+
+    A value is a set, or None, bool, int, float, str, bytes, or a list or dict of these. Changes of
+    different fields never conflict. An assignment replaces the values that it has read, and of
+    concurrent assignments the latest is shown. Errors are the same as for AsyncSharedSet.
+    """
+
+    async def read(self) -> dict[str, Any]:
+        """Return all fields, from one read. A field that holds a set is a frozenset."""
+        return dict_of((await self._key.read()).entries())
+
+    async def get(self, field: str, default: Any = None) -> Any:
+        """Return the value of a field, or `default` if there is none."""
+        is_wanted = entries.remove_fields({field}).removes
+        return dict_of(filter(is_wanted, (await self._key.read()).entries())).get(field, default)
+
+    async def update(
+        self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **fields: Any
+    ) -> None:
+        """Assign fields, given as for `dict.update`, in one atomic write."""
+        max_bytes = self._key.client.session.settings.limits.value_bytes
+        if checked := checked_fields(read_fields(other) | fields, max_bytes):
+            await self._key.apply(entries.assign(checked, runtime.wall_ms()))
+
+    async def discard(self, *fields: str) -> None:
+        """Remove those of the fields that exist. Concurrent changes of them stay."""
+        if fields:
+            await self._key.apply(entries.remove_fields(set(fields)))
+
+    async def pop(self, field: str, default: Any = NO_DEFAULT) -> Any:
+        """Remove a field and return its value. Concurrent calls may all get the value."""
+        value = dict_of(await self._key.apply(entries.remove_fields({field}))).get(field, default)
+        if value is NO_DEFAULT:
+            raise KeyError(field)
+        return value
+
+    async def clear(self) -> None:
+        """Remove all fields. Concurrent changes stay."""
+        await self._key.apply(entries.remove_fields(None))
+
+    def set(self, field: str) -> AsyncSharedSet:
+        """Return the set in a field, to add and remove single items. This sends no request."""
+        return AsyncSharedSet(self._key, checked_name(field))
+
+
+class AsyncSharedFlag(_AsyncShared):
+    """A flag that many programs can change at once (`client.shared_flag`). It starts out cleared.
+
+    If it is set and cleared concurrently, it stays set. Errors are the same as for AsyncSharedSet.
+    """
+
+    async def is_set(self) -> bool:
+        """Return whether the flag is set."""
+        return entries.FLAG in (await self._key.read()).entries()
+
+    async def set(self) -> None:
+        """Set the flag. This does not depend on a read."""
+        await self._key.apply(entries.SET_FLAG)
+
+    async def clear(self) -> None:
+        """Clear the flag, unless it is being set concurrently."""
+        await self._key.apply(entries.CLEAR_FLAG)

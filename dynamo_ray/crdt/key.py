@@ -1,0 +1,449 @@
+"""The requests that read and edit the key of a shared value.
+
+    addition     put a reservation ─► put the new entries in its place
+    removal      get ─► put the names that are removed, or the folded value if that is small
+    assignment   put a reservation ─► get ─► put both changes, or the folded value
+
+A change that folds a large value also puts a fold notice and gets again (crdt/logic/policy.py).
+A change of a value with a lifetime always folds it, or waits until another client has.
+
+Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
+the put's own dot. It is therefore harmless if such a put is minted twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo_ray.client.arguments import put_row
+from dynamo_ray.client.results import CONCURRENT, Found, state_of
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
+from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.version import State, Version
+from dynamo_ray.core.versions.version import decode as decode_state
+from dynamo_ray.crdt.contents import TOO_MANY
+from dynamo_ray.crdt.encoding import decode, encode
+from dynamo_ray.crdt.logic import policy
+from dynamo_ray.crdt.logic.entries import Edit, names_to_remove, shown_kind
+from dynamo_ray.crdt.logic.folding import fold
+from dynamo_ray.crdt.logic.header import fold_notice, header, is_shared
+from dynamo_ray.crdt.logic.names import BLOCK, block_of, reserved_dot
+from dynamo_ray.crdt.logic.value import Entry, Kind, Value, addition, having_seen, merge, removal
+from dynamo_ray.errors import (
+    BadRequestError,
+    DynamoError,
+    OperationTimeoutError,
+    OverloadedError,
+    TooManySiblingsError,
+    UnavailableError,
+    ValueTooLargeError,
+    WrongTypeError,
+)
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.async_client import AsyncClient
+
+TRIES = 12
+PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
+MAX_PAUSE_S = 0.25
+MAX_POLL_S = 2.0
+NOT_RENEWED = "the change was written, but the rest of the shared value may expire before it"
+SHRINK = "remove enough items in one call, and use a key per item for larger collections"
+
+
+class CrdtKey(NamedTuple):
+    """The key of a shared value of one kind, as used through one client."""
+
+    client: AsyncClient
+    key: bytes
+    kind: Kind
+    ttl_s: float | None
+
+    async def read(self) -> Value:
+        """Return the merge of the key's siblings. Raises WrongTypeError if it has another type."""
+        self.client._opened.add(self.key)
+        found = await self.client.get(self.key)
+        return _checked(merge(map(decode, found.values)), self.kind)
+
+    async def apply(self, edit: Edit) -> Collection[Entry]:
+        """Make a change in one atomic write, and return the entries that it removed."""
+        if len(edit.adds) > BLOCK:
+            raise BadRequestError(TOO_MANY)
+        if not edit.adds and edit.removes is None:
+            return ()
+        # Checked before the reservation, which would stay behind.
+        size = len(encode(addition(self.kind, Dot(bytes(WRITER_BYTES), 1), edit.adds)))
+        if edit.adds and size > (limit := self.client.session.settings.limits.value_bytes):
+            raise TooLargeError(limit, size, "use a key per item for so large a collection")
+        self.client._opened.add(self.key)
+        return await self.client._changes.apply(self, edit, size if edit.adds else 0)
+
+    async def write(self, edit: Edit, budget: TimeBudget) -> Collection[Entry]:
+        """Make the requests of an edit whose turn has come in the client's queue of changes."""
+        return await _Change(self, edit, budget).run()
+
+    async def delete(self) -> None:
+        await self.client._delete_unchecked(self.key, (await self.client.get(self.key)).context)
+
+
+class _Change:
+    """The requests of one edit, including its retries when the key has too many siblings."""
+
+    def __init__(self, target: CrdtKey, edit: Edit, budget: TimeBudget) -> None:
+        self._client, self._key, self._kind, self._ttl_s = target
+        self._edit = edit
+        self._budget = budget
+        self._reserved: Dot | None = None
+        self._context = CONCURRENT  # covers this change's reservation and fold notices
+        self._notices: list[Dot] = []
+        self._volunteers = False  # to fold, although no fold is due
+        self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' folds
+        self._lock: UpdateLock | None = None
+        self._must_fold = False  # because the key has no room for another sibling
+        self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
+
+    @property
+    def _reads(self) -> bool:
+        return self._must_fold or self._ttl_s is not None or self._edit.removes is not None
+
+    async def run(self) -> Collection[Entry]:
+        try:
+            return await self._with_retries()
+        except WrongTypeError:
+            if self._context != CONCURRENT:  # readers of a plain value would see it as a conflict
+                with suppress(DynamoError):
+                    await self._client._delete_unchecked(self._key, self._context)
+            raise
+        finally:
+            if self._lock is not None:
+                self._lock.end()
+
+    async def _with_retries(self) -> Collection[Entry]:
+        refusal: TooManySiblingsError | None = None
+        for tries in range(TRIES):
+            try:
+                if refusal is not None:
+                    await self._make_room(refusal, tries)
+                return await self._attempt()
+            except TooManySiblingsError as error:
+                refusal = error
+            if self._budget.is_exhausted:
+                break
+        raise OverloadedError(1, "too many clients are changing this shared value at once")
+
+    async def _attempt(self) -> Collection[Entry]:
+        if self._reads:
+            await self._take_lock()
+        if self._edit.adds and self._reserved is None:
+            await self._reserve()
+        if self._reads:
+            return await self._read_and_write()
+        await self._add()
+        return ()
+
+    async def _take_lock(self) -> None:
+        # Concurrent folds would each leave a copy of the whole value as a sibling.
+        if self._lock is None:
+            self._lock = await self._client._lock(self._key, self._budget)
+
+    async def _reserve(self) -> None:
+        for _ in range(TRIES):
+            try:
+                context = await self._put(header(self._kind), CONCURRENT)
+            except OperationTimeoutError as error:  # a reservation alone changes nothing
+                raise OperationTimeoutError(error.required, error.received, False) from None
+            if (dot := reserved_dot(_clock_of(context))) is not None:
+                self._reserved, self._context = dot, context
+                return
+        raise OverloadedError(1, "the owners of this shared value keep missing their deadlines")
+
+    async def _add(self) -> None:
+        assert self._reserved is not None
+        unknown = None
+        if self._volunteers or policy.is_fold_due(self._reserved):
+            # An addition must not depend on a read, so it goes on if the fold fails.
+            try:
+                await self._take_lock()
+                found, may_fold = await self._claim_fold(await self._get())
+                if may_fold:
+                    await self._write(found, should_fold=True, must_fold=True)
+                    return
+            except OperationTimeoutError as error:
+                unknown = error if error.maybe_applied else None
+            except (UnavailableError, OverloadedError, TooLargeError):
+                pass
+        try:
+            await self._put(encode(self._own_part()), self._context)
+        except DynamoError as error:
+            raise unknown or error from None  # rule known-outcomes
+
+    def _own_part(self) -> Value:
+        """Return the additions, with the notices as seen: unseen dots would leave gaps."""
+        seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
+        if self._reserved is None:
+            return seen
+        return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
+
+    async def _claim_fold(self, found: Found) -> tuple[Found, bool]:
+        """Return the latest read, and False if this change should leave the fold to another."""
+        if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
+            return found, True
+        return await self._announce_fold(found)
+
+    async def _announce_fold(self, found: Found) -> tuple[Found, bool]:
+        """Put a notice unless there is one. Return the latest read, and whether it came first."""
+        if policy.folder_of(state_of(found)) is not None:
+            return found, False
+        try:
+            context = await self._put(fold_notice(self._kind), self._context)
+        except OperationTimeoutError:  # a notice alone changes nothing
+            return found, False
+        notice = reserved_dot(_clock_of(context), _clock_of(self._context))
+        self._context = context
+        if notice is None:
+            return found, False
+        self._notices.append(notice)
+        try:
+            found = await self._get()
+        except (OperationTimeoutError, UnavailableError, OverloadedError):
+            return found, False
+        return found, policy.folder_of(state_of(found)) == notice
+
+    async def _read_and_write(self) -> Collection[Entry]:
+        found, self._expiring = await self._get(), None
+        if self._can_renew_together(found):
+            return await self._renew_together(found)
+        must_fold = self._must_fold or self._ttl_s is not None  # no sibling may outlive the others
+        should_fold = must_fold or policy.should_fold(state_of(found))
+        if should_fold and not must_fold:
+            found, should_fold = await self._claim_fold(found)
+        return await self._write(found, should_fold, must_fold)
+
+    def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
+        """Return the fold of a read, the change to make to it, and the entries that it removes."""
+        siblings = {payload: decode(payload) for payload in found.values}
+        folded = _checked(fold(self._kind, state_of(found), siblings.__getitem__), self._kind)
+        names = names_to_remove(self._edit, siblings.values())
+        removed = [entry for name, entry in names.items() if folded.holds(name)]
+        return folded, merge([removal(self._kind, names), self._own_part()]), removed
+
+    async def _write(self, found: Found, should_fold: bool, must_fold: bool) -> Collection[Entry]:
+        folded, change, removed = self._plan(found)
+        if not change.parts and not (found.found and should_fold):
+            # A fold is written even if nothing matches: an earlier attempt of this removal may have
+            # replaced the value at fewer than W nodes.
+            return ()
+        if should_fold:
+            try:
+                await self._replace(found, _changed(folded, change))
+                return removed
+            except TooLargeError:
+                if must_fold:
+                    raise
+        if change.parts:
+            await self._put(encode(change), self._context)
+        return removed
+
+    def _can_renew_together(self, found: Found) -> bool:
+        if self._must_fold or (self._ttl_s is None and (self._edit.adds or not found.expiry_ms)):
+            return False
+        limit = self._client.session.settings.limits.value_bytes
+        return all(
+            payload.startswith(header(self._kind)) for payload in found.values
+        ) and policy.can_renew_together(state_of(found), len(encode(self._own_part())), limit)
+
+    async def _renew_together(self, first: Found) -> Collection[Entry]:
+        """Change a large value with a lifetime, which only one client at a time should rewrite."""
+        self._expiring = first if self._ttl_s is None else None
+        found, may_fold = await self._announce_fold(first)
+        if may_fold:
+            folded, change, removed = self._plan(found)
+            await self._renew(first, found, folded, change, self._has_waiters(found))
+            return removed
+        change, removed = self._own_part(), []
+        if self._edit.removes is not None:
+            _, change, removed = self._plan(found)
+        context = await self._put(encode(change), self._context)
+        try:
+            dot = reserved_dot(_clock_of(context), _clock_of(self._context))
+            if (last := await self._await_renewal(first, dot)) is not None:
+                if not policy.large_versions(state_of(last)):
+                    # The value may have expired meanwhile, so the first read is renewed. But it
+                    # may also have been emptied, and those removals must last as long.
+                    change, last = merge([change, *map(decode, last.values)]), first
+                folded = fold(self._kind, state_of(last), decode)
+                await self._renew(first, last, folded, change, has_waiters=True)
+        except DynamoError as error:  # rule known-outcomes
+            raise OperationTimeoutError(0, 0, True, NOT_RENEWED) from error
+        return removed
+
+    async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
+        """Wait until another client has folded the put `change`, or return the last read."""
+        state, rng = state_of(first), runtime.rng()
+        most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
+        ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
+        pause_s, found = policy.poll_s(state), first
+        while (left_s := ends_at - runtime.monotonic()) > 0:
+            await self._sleep(min(left_s, pause_s * rng.uniform(0.5, 1.5)))
+            pause_s = min(1.5 * pause_s, MAX_POLL_S)
+            found = await self._get()
+            if not policy.large_versions(state := state_of(found)):
+                break
+            if change is not None and self._is_renewed(state, change):
+                return None
+            context = self._context
+            with suppress(TooManySiblingsError):
+                found, may_fold = await self._announce_fold(found)
+                if may_fold:
+                    break
+                if self._context != context:
+                    await self._withdraw_notices()
+        return found
+
+    def _is_renewed(self, state: State, change: Dot) -> bool:
+        if any(version.dot == change for version in state.versions):
+            return False
+        return any(decode(one.payload).has_seen(change) for one in self._confirmed_folds(state))
+
+    def _confirmed_folds(self, state: State) -> list[Version]:
+        small = {one.payload for one in state.versions if len(one.payload) <= policy.SMALL_BYTES}
+        return [one for one in policy.large_versions(state) if self._seen([one.dot]) in small]
+
+    def _has_waiters(self, found: Found) -> bool:
+        state = state_of(found)
+        others = [one for one in state.versions if one.dot not in (self._reserved, *self._notices)]
+        return len(others) > 1 + len(self._confirmed_folds(state))
+
+    async def _renew(
+        self, first: Found, found: Found, folded: Value, change: Value, has_waiters: bool
+    ) -> None:
+        """Replace the siblings of `found` by their fold with `change`, and put its receipt."""
+        try:
+            dot = await self._replace(found, _changed(folded, change))
+        except TooLargeError:  # with the changes that others have made since the first read
+            with suppress(DynamoError):
+                await self._withdraw_notices()
+            await self._replace(first, _changed(fold(self._kind, state_of(first), decode), change))
+            return
+        if has_waiters and dot is not None:
+            with suppress(DynamoError):  # one of them will fold instead
+                await self._put(self._seen([dot]), CONCURRENT)
+
+    async def _withdraw_notices(self) -> None:
+        await self._put(self._seen(self._notices), self._context)
+
+    def _seen(self, dots: list[Dot]) -> bytes:
+        return encode(having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in dots)))
+
+    async def _make_room(self, refusal: TooManySiblingsError, tries: int) -> None:
+        """Prepare the next attempt after a put was refused for the number or size of siblings."""
+        if not self._reads and (pause_s := policy.retry_pause_s(tries, refusal.siblings)):
+            self._volunteers = runtime.rng().random() < policy.VOLUNTEERS
+            await self._sleep(min(pause_s, self._patience_s / 4) * runtime.rng().uniform(0.5, 1))
+            return
+        await self._take_lock()
+        if tries > 1:
+            await self._sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
+        if (found := await self._await_fold()) is None:
+            return
+        state = state_of(found)
+        if self._reserved is not None or not self._edit.adds:
+            self._must_fold = True
+        # If the key is not crowded, another call has probably just folded it. But the limit also
+        # counts bytes that a read does not show, so fold anyway if the refusals go on.
+        elif policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
+            await self._replace(found, fold(self._kind, state, decode))
+
+    async def _await_fold(self) -> Found | None:
+        """Give another client time to fold the value. Return the last read if none has."""
+        found = await self._get()
+        state = state_of(found)
+        folder = policy.folder_of(state)
+        if folder in self._notices or not (folder or policy.needs_notice(state)):
+            return found
+        patience_s = policy.patience_s(state, runtime.wall_ms(), runtime.rng().random())
+        left_s = min(patience_s, self._patience_s)
+        pause_s = MAX_PAUSE_S
+        while left_s > 0:
+            began = runtime.monotonic()
+            await self._sleep(min(left_s, pause_s))
+            found = await self._get()
+            took_s = max(pause_s, runtime.monotonic() - began)
+            left_s, self._patience_s = left_s - took_s, self._patience_s - took_s
+            later = state_of(found)
+            if policy.folder_of(later) != folder or len(later.versions) < len(state.versions):
+                return None
+            pause_s = min(2 * pause_s, MAX_POLL_S)
+        return found
+
+    async def _sleep(self, seconds: float) -> None:
+        with self._budget.step():
+            await asyncio.sleep(seconds)
+
+    async def _get(self) -> Found:
+        with self._budget.step() as left_s:
+            return await self._client.get(self._key, timeout_s=left_s)
+
+    async def _put(self, payload: bytes, context: bytes) -> bytes:
+        if self._expiring is not None:
+            with _explaining_size():
+                row = put_row(self._key, payload, context, None)
+                written = await self._client._write_expiring(row, self._expiring, self._budget)
+            return written.context
+        with _explaining_size(), self._budget.step() as left_s:
+            written = await self._client.put(
+                self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
+            )
+        return written.context
+
+    async def _replace(self, found: Found, whole: Value) -> Dot | None:
+        client, payload = self._client, encode(whole)
+        with _explaining_size():
+            written = await client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+        return reserved_dot(_clock_of(written.context), _clock_of(found.context))
+
+
+def _changed(folded: Value, change: Value) -> Value:
+    return replace(merge([folded, change]), clock_writers=folded.clock_writers)
+
+
+def _clock_of(context: bytes) -> Clock:
+    return EMPTY if context == CONCURRENT else decode_state(context[CLOCK_AT:]).clock
+
+
+def _checked(value: Value, kind: Kind) -> Value:
+    held = shown_kind(value, kind)
+    if held != kind:
+        name = held.name.lower()
+        raise WrongTypeError(
+            f"the key holds a shared {name}, not a {kind.name.lower()}; open it with shared_{name},"
+            " or use another key"
+        )
+    return value
+
+
+@contextmanager
+def _explaining_size() -> Iterator[None]:
+    try:
+        yield
+    except ValueTooLargeError as error:
+        raise TooLargeError(error.limit, error.size) from None
+
+
+class TooLargeError(ValueTooLargeError):
+    """A shared value, or one change of it, is longer than the cluster allows."""
+
+    def __init__(self, limit: int, size: int, advice: str = SHRINK) -> None:
+        super().__init__(limit, size)
+        self.args = (
+            f"the shared value would have {size:,} bytes but the limit is {limit:,}; {advice}, or"
+            " raise the setting limits.value_bytes",
+        )

@@ -1,0 +1,55 @@
+"""Combines several edits of a shared value into one that has the effect of making them in order."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Hashable, Iterable, Sequence
+
+from dynamo_ray.crdt.logic.entries import Edit, subjects_of
+from dynamo_ray.crdt.logic.value import Entry
+
+
+class Combination:
+    """The combined `edit`, and what each of its parts has removed."""
+
+    def __init__(self, edits: Sequence[Edit]) -> None:
+        self._edits = edits
+        # Without this index, each entry of the value would be tested against every edit.
+        self._removers: dict[Hashable, list[int]] = {}
+        for at, edit in enumerate(edits):
+            for subject in edit.scope if edit.removes else ():
+                self._removers.setdefault(subject, []).append(at)
+        self._superseded: list[tuple[int, Entry]] = []
+        adds: dict[Entry, None] = {}
+        for at, edit in enumerate(edits):
+            for entry in edit.adds:
+                if (remover := self._remover_of(entry, after=at)) is None:
+                    adds[entry] = None
+                else:
+                    self._superseded.append((remover, entry))
+        self.edit = Edit(tuple(adds), self._removes if any(e.removes for e in edits) else None)
+
+    def removed_by_each(self, removed: Iterable[Entry]) -> list[list[Entry]]:
+        """Return the entries that each edit removed, given the stored ones that `edit` removed."""
+        shares: list[list[Entry]] = [[] for _ in self._edits]
+        for at, entry in (*((self._remover_of(one), one) for one in removed), *self._superseded):
+            assert at is not None
+            shares[at].append(entry)
+        return shares
+
+    def _removes(self, entry: Entry) -> bool:
+        return self._remover_of(entry) is not None
+
+    def _remover_of(self, entry: Entry, after: int = -1) -> int | None:
+        """Return the index of the first edit after the one at `after` that removes `entry`."""
+        first = None
+        for subject in subjects_of(entry) if self._removers else ():
+            if (candidates := self._removers.get(subject)) is None:
+                continue
+            for place in range(bisect_right(candidates, after), len(candidates)):
+                at = candidates[place]
+                if first is not None and at >= first:
+                    break
+                if (removes := self._edits[at].removes) and removes(entry):
+                    first = at
+        return first

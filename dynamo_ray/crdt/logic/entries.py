@@ -1,0 +1,180 @@
+"""How sets, dicts and flags are represented as entries, and how each change edits the entries.
+
+    item                        an item of a set: str, bytes or int
+    ()                          a flag that is set
+    (field,)                    a field of a dict that holds a set, possibly an empty one
+    (field, item)               an item of that set
+    (field, wall ms, packed)    a value that was assigned to the field
+
+The shapes do not overlap, so a write of the wrong type cannot damage a key's entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from dynamo_ray.crdt.logic.names import Name
+from dynamo_ray.crdt.logic.value import Entry, Kind, Value
+
+Item = str | bytes | int
+Field = bytes | frozenset[Item]
+"""The content of a dict's field: a packed value or a set."""
+FLAG: Entry = ()
+ANYTHING = None
+"""The subject that all entries have."""
+_ITEM_TYPES: set[type] = {str, bytes, int}
+_TUPLE_TYPES: dict[int, list[set[type]]] = {
+    0: [],
+    1: [{str}],
+    2: [{str}, _ITEM_TYPES],
+    3: [{str}, {int}, {bytes}],
+}
+
+
+class Edit(NamedTuple):
+    """A change: remove the entries that match `removes` among those read, and add `adds`.
+
+    Every entry that matches has at least one of the subjects in `scope`.
+    """
+
+    adds: tuple[Entry, ...] = ()
+    removes: Callable[[Entry], bool] | None = None
+    scope: Collection[Hashable] = (ANYTHING,)
+
+
+def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
+    """Return what a removal of `entry` can be about: the entry itself, its field, or anything."""
+    if type(entry) is tuple and len(entry) > 1:
+        return entry, entry[:1], ANYTHING
+    return entry, ANYTHING
+
+
+def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
+    """Return the entries of any sibling that `edit` removes, even those that the merge lacks.
+
+    An entry may be missing from a fold only because it was thinned out, or because of a removal
+    that has reached fewer than W nodes. A small change cannot rely on either.
+    """
+    found: dict[Name, Entry] = {}
+    if edit.removes is not None:
+        for sibling in siblings:
+            found |= sibling.find(edit.removes)
+    return found
+
+
+def are_valid(entries: Collection[Any]) -> bool:
+    """Return whether all `entries` have one of the shapes above."""
+    if not (other_types := set(map(type, entries)) - _ITEM_TYPES):
+        return True
+    tuples = [entry for entry in entries if type(entry) is tuple]
+    lengths = set(map(len, tuples))
+    if other_types != {tuple} or not lengths <= _TUPLE_TYPES.keys():
+        return False
+    for length in lengths:  # column by column, which is several times quicker
+        alike = [entry for entry in tuples if len(entry) == length]
+        for at, allowed in enumerate(_TUPLE_TYPES[length]):
+            if not set(map(type, map(itemgetter(at), alike))) <= allowed:
+                return False
+    return True
+
+
+def kind_of(entry: Entry) -> Kind:
+    if type(entry) is not tuple:
+        return Kind.SET
+    return Kind.DICT if entry else Kind.FLAG
+
+
+def shown_kind(value: Value, wanted: Kind | None = None) -> Kind:
+    """Return the kind as which to read `value`: `wanted`, unless all entries are of other kinds."""
+    kinds = set()
+    for entry in value.entries():
+        kinds.add(kind_of(entry))
+        if wanted in kinds:
+            return wanted
+    return min(kinds, default=wanted or value.kind)
+
+
+# ---- sets. `field` names the dict's field that holds the set, or is None for a set of its own.
+
+
+def items_in(entries: Iterable[Any], field: str | None) -> frozenset[Item]:
+    if field is None:
+        return frozenset([entry for entry in entries if type(entry) is not tuple])
+    return frozenset([entry[1] for entry in entries if _is_item_of(field, entry)])
+
+
+def add_items(items: Iterable[Item], field: str | None) -> Edit:
+    if field is None:
+        return Edit(tuple(items))
+    pairs = [(field, item) for item in items]
+    return Edit(((field,), *pairs) if pairs else ())
+
+
+def remove_items(items: Collection[Any], field: str | None) -> Edit:
+    scope = items if field is None else [(field, item) for item in items]
+    return remove_matching(items.__contains__, field)._replace(scope=scope)
+
+
+def remove_matching(matches: Callable[[Any], bool], field: str | None) -> Edit:
+    if field is None:
+        return Edit(removes=lambda entry: type(entry) is not tuple and matches(entry))
+
+    def removes(entry: Any) -> bool:
+        return _is_item_of(field, entry) and matches(entry[1])
+
+    return Edit(removes=removes, scope=[(field,)])
+
+
+def _is_item_of(field: str, entry: Entry) -> bool:
+    return type(entry) is tuple and len(entry) == 2 and entry[0] == field
+
+
+# ---- dicts
+
+
+def fields_in(entries: Iterable[Any]) -> dict[str, Field]:
+    """Return a dict's fields, sorted by name.
+
+    Of concurrent assignments, the latest by its writer's clock wins. A set wins over all of them.
+    """
+    fields: dict[str, Field] = {}
+    sets: dict[str, set[Item]] = {}
+    assigned = []
+    for entry in entries:
+        if kind_of(entry) != Kind.DICT:
+            continue
+        if len(entry) == 3:
+            assigned.append(entry)
+        else:
+            sets.setdefault(entry[0], set()).update(entry[1:])
+    fields.update((field, packed) for field, _, packed in sorted(assigned))
+    fields.update((field, frozenset(items)) for field, items in sets.items())
+    return dict(sorted(fields.items()))
+
+
+def assign(fields: Mapping[str, Field], wall_ms: int) -> Edit:
+    """Return the edit that replaces all that a read finds in these fields."""
+    adds: list[Entry] = []
+    for field, content in fields.items():
+        if isinstance(content, bytes):
+            adds.append((field, wall_ms, content))
+        else:
+            adds += [(field,), *((field, item) for item in content)]
+    return remove_fields(fields.keys())._replace(adds=tuple(adds))
+
+
+def remove_fields(fields: Collection[str] | None) -> Edit:
+    """Return the edit that removes these fields, or all fields if `fields` is None."""
+
+    def removes(entry: Any) -> bool:
+        return kind_of(entry) == Kind.DICT and (fields is None or entry[0] in fields)
+
+    return Edit((), removes, [ANYTHING] if fields is None else [(field,) for field in fields])
+
+
+# ---- flags
+
+SET_FLAG = Edit((FLAG,))
+CLEAR_FLAG = Edit(removes=lambda entry: entry == FLAG)

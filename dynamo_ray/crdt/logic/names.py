@@ -1,0 +1,52 @@
+"""Names of the entries of a shared value, and compact sets of names.
+
+A name is a writer id and a number. An addition first writes a *reservation*: a put without content,
+whose dot grants it a block of numbers. A second put then stores the entries under these names.
+
+The entries are not named by the dot of their own put, because a retried put can be minted at two
+nodes. They would then have two names, and a removal that saw only one would leave the other behind.
+See the rule one-name in docs/architecture.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+
+from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot
+from dynamo_ray.core.versions.duplicate_puts import is_mark
+
+BLOCK = 1 << 20
+"""How many names one dot grants."""
+
+Name = tuple[bytes, int]
+Span = tuple[int, int]
+"""The numbers from a start up to, but excluding, an end."""
+Spans = tuple[Span, ...]
+"""A set of numbers, as sorted spans that neither overlap nor touch."""
+
+
+def block_of(dot: Dot) -> Span:
+    return dot.counter * BLOCK, (dot.counter + 1) * BLOCK
+
+
+def union(*several: Iterable[Span]) -> Spans:
+    """Return the numbers that are in any of the spans, which may overlap and be in any order."""
+    joined: list[Span] = []
+    for start, end in sorted(chain.from_iterable(several)):
+        if not joined or start > joined[-1][1]:
+            joined.append((start, end))
+        elif end > joined[-1][1]:
+            joined[-1] = joined[-1][0], end
+    return tuple(joined)
+
+
+def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
+    """Return the dot of a reservation, given the clock that its put returned.
+
+    Every dot in that clock is the put's own, unless it is in the put's `context`. There is none if
+    a node recognised a retry of the put by its mark alone.
+    """
+    dots = [*written.beyond, *map(Dot._make, written.vector.items())]
+    own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))
+    return max(own, default=None)

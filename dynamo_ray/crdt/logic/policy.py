@@ -1,0 +1,118 @@
+"""Decides when a change of a shared value is written as a small sibling, and when it folds.
+
+Both ways give the same contents. A small sibling is cheap to write, but each makes reads and later
+puts of the key a little slower, and a key can have only `limits.siblings` of them.
+
+Concurrent folds each leave a copy of the whole value. So a client that wants to fold a large value
+first writes a *fold notice* and reads again, and only the writer of the earliest notice folds.
+Notices save work, but nothing depends on them: any number of folds may run at once.
+
+A change of a value with a lifetime is complete only when a fold has given all of the value the same
+expiry. While another client folds, it is written as a small sibling, and waits for a fold that has
+read it. A read may show a fold that has reached only one node, so it also waits for that fold's
+*receipt*, an empty value that the folder writes once W nodes have the fold.
+"""
+
+from __future__ import annotations
+
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.version import State, Version
+from dynamo_ray.crdt.logic.header import is_fold_notice
+
+# An addition does not know how many siblings there are, so it goes by its reservation's counter.
+# Each addition advances that counter by two. The period is a prime, so that groups of concurrent
+# writers are unlikely to step over its multiples every time.
+FOLD_PERIOD = 61
+FOLD_SIBLINGS = 64
+SMALL_BYTES = 4096
+# Additions fill the default number of siblings only while a fold is under way. So one that is
+# refused first tries again after these pauses, which is much cheaper than a read.
+RETRY_PAUSES_S = 0.1, 0.2, 0.4, 0.8
+VOLUNTEERS = 1 / 8  # the share of such additions that then fold what came during that fold
+NOTICE_S = 10.0  # after this long, the writer of a fold notice is taken for dead
+STAGGER_S = 2.0  # the longest random wait before a fold for whose notice there is no room
+RENEWAL_S = 3.0  # a change waits for another client's renewal at most one to two times this long
+POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client folds
+
+
+def is_fold_due(reserved: Dot) -> bool:
+    """Return whether the addition that reserved this dot should read and fold the siblings."""
+    return reserved.counter % FOLD_PERIOD == 0
+
+
+def should_fold(state: State) -> bool:
+    """Return whether a change that has read `state` should replace it by one folded value."""
+    versions = state.versions
+    if len(versions) >= FOLD_SIBLINGS or any(version.expiry_ms for version in versions):
+        return True
+    return size_of(state) <= SMALL_BYTES
+
+
+def needs_notice(state: State) -> bool:
+    """Return whether a fold of `state` is costly, and can be left to another client."""
+    return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
+
+
+def large_versions(state: State) -> list[Version]:
+    return [version for version in state.versions if len(version.payload) > SMALL_BYTES]
+
+
+def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
+    """Return whether a change may leave the renewal of `state`'s lifetime to another client.
+
+    It may not if the folded value could be too large, because it must then fail with no effect.
+    """
+    # Other large versions are nearly always copies of the largest.
+    sizes = [len(version.payload) for version in large_versions(state)]
+    small_bytes = size_of(state) - sum(sizes)
+    return bool(sizes) and max(sizes) + small_bytes + change_bytes + SMALL_BYTES <= most_bytes
+
+
+def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
+    """Return how long a change waits for another client's fold: never until the value expires.
+
+    `chance` is a random number from 0 to 1, so that the first client to give up folds for all.
+    """
+    now_ms = max(version.wall_ms for version in state.versions)
+    left_s = [(one.expiry_ms - now_ms) / 1000 for one in large_versions(state) if one.expiry_ms]
+    return min(2 * RENEWAL_S, most_s, *(one / 2 for one in left_s)) * (1 + chance) / 2
+
+
+def poll_s(state: State) -> float:
+    """Return the usual pause before the next look at another client's fold of `state`."""
+    return 0.01 + max(len(version.payload) for version in state.versions) / POLL_BYTES_PER_S
+
+
+def folder_of(state: State) -> Dot | None:
+    """Return the dot of the notice whose writer is folding `state`, if there is one."""
+    now_ms = max((version.wall_ms for version in state.versions), default=0)
+    notices = [(one.wall_ms, one.dot) for one in state.versions if is_fold_notice(one)]
+    recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
+    return min(recent)[1] if recent else None
+
+
+def retry_pause_s(refusals: int, most_siblings: int) -> float:
+    """Return the longest pause before a refused addition is repeated, or 0 if it should read."""
+    is_usual = most_siblings >= 2 * FOLD_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
+    return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
+
+
+def patience_s(state: State, wall_ms: int, chance: float) -> float:
+    """Return how long a change that was refused should wait for another client to fold `state`.
+
+    `chance` is a random number from 0 to 1, so that the first client to give up folds for all.
+    """
+    folder = folder_of(state)
+    ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == folder]
+    left_s = min(NOTICE_S, max(0.0, NOTICE_S - ages_s[0])) if ages_s else 0.0
+    has_rivals = len(state.versions) >= FOLD_SIBLINGS and needs_notice(state)
+    return left_s + (chance * STAGGER_S if has_rivals else 0.0)
+
+
+def is_crowded(state: State, most_siblings: int, most_bytes: int) -> bool:
+    """Return whether `state` uses at least half of either limit on a key's siblings."""
+    return 2 * len(state.versions) >= most_siblings or 2 * size_of(state) >= most_bytes
+
+
+def size_of(state: State) -> int:
+    return sum(len(version.payload) for version in state.versions)

@@ -1,0 +1,24 @@
+"""The value with which a restore overwrites a shared value.
+
+The backup's entries get new names, because removals may have seen their old ones. The value has
+also seen the names of all current entries, so a late copy or fold cannot bring those back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.crdt.logic.names import BLOCK
+from dynamo_ray.crdt.logic.value import Entry, Kind, Part, Value
+
+
+def reset(current: Value, kind: Kind, entries: Sequence[Entry], writer: bytes) -> tuple[Value, Dot]:
+    """Return a value that has only `entries` and supersedes `current`, and the dot to store it as.
+
+    `writer` must be new to the key. Its dots before the returned one act as the reservations.
+    """
+    parts = {one: Part(part.seen) for one, part in current.parts.items()}
+    dot = Dot(writer, 2 + len(entries) // BLOCK)
+    parts[writer] = Part(((BLOCK, dot.counter * BLOCK),), dict(enumerate(entries, BLOCK)))
+    return Value(kind, parts, current.clock_writers | {writer}), dot

@@ -1,0 +1,120 @@
+"""The state of a shared set, dict or flag, and the merge of two or more states.
+
+A state has named entries, and the set of names that it has seen. A merge drops an entry if any
+state has seen its name but does not hold it. So a removal affects only the names that it read, and
+an old copy cannot bring a removed entry back. A small change is itself a state.
+
+Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), causal CRDTs.
+
+Invariants: `merge` is commutative, associative and idempotent. A state has seen the name of each of
+its entries. A name stands for the same entry in all states.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import field
+from enum import IntEnum
+from itertools import chain
+
+from dynamo_ray.core.values import value
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.crdt.logic.names import BLOCK, Name, Span, Spans, block_of, union
+
+Entry = Hashable
+
+
+class Kind(IntEnum):
+    """The type that wrote a state. It decides only how a state without entries is shown."""
+
+    SET = 1
+    DICT = 2
+    FLAG = 3
+
+
+@value
+class Part:
+    """The names of one writer id that a state has seen, and its entries by number."""
+
+    seen: Spans = ()
+    entries: dict[int, Entry] = field(default_factory=dict)
+
+
+@value
+class Value:
+    """A state of the CRDT: the payload of one sibling, or the merge of several.
+
+    `clock_writers` is not part of the state. A fold records there which writer ids the key's clock
+    had, so that a later fold can tell whether that clock has been pruned (folding.py).
+    """
+
+    kind: Kind = Kind.SET
+    parts: dict[bytes, Part] = field(default_factory=dict)
+    clock_writers: frozenset[bytes] = frozenset()
+
+    def entries(self) -> Iterator[Entry]:
+        """Iterate over the entries. One that was added several times may be repeated."""
+        return chain.from_iterable(part.entries.values() for part in self.parts.values())
+
+    def holds(self, name: Name) -> bool:
+        part = self.parts.get(name[0])
+        return part is not None and name[1] in part.entries
+
+    def has_seen(self, dot: Dot) -> bool:
+        spans = self.parts[dot.writer].seen if dot.writer in self.parts else ()
+        return any(start <= block_of(dot)[0] < end for start, end in spans)
+
+    def find(self, matches: Callable[[Entry], bool]) -> dict[Name, Entry]:
+        return {
+            (writer, number): entry
+            for writer, part in self.parts.items()
+            for number, entry in part.entries.items()
+            if matches(entry)
+        }
+
+
+def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
+    """Return the change that adds `entries` under the names that the dot `reserved` grants."""
+    assert len(entries) <= BLOCK
+    block = block_of(reserved)
+    return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})
+
+
+def removal(kind: Kind, names: Iterable[Name]) -> Value:
+    """Return the change that removes the entries with these names."""
+    return having_seen(kind, ((writer, (number, number + 1)) for writer, number in names))
+
+
+def having_seen(kind: Kind, spans: Iterable[tuple[bytes, Span]]) -> Value:
+    """Return a state without entries that has seen the given spans of each writer id."""
+    by_writer = defaultdict(list)
+    for writer, span in spans:
+        by_writer[writer].append(span)
+    return Value(kind, {writer: Part(union(some)) for writer, some in by_writer.items()})
+
+
+def merge(values: Iterable[Value]) -> Value:
+    kind, by_writer = Kind.SET, defaultdict(list)
+    for one in values:
+        kind = max(kind, one.kind)
+        for writer, part in one.parts.items():
+            by_writer[writer].append(part)
+    return Value(kind, {writer: _merge_parts(parts) for writer, parts in by_writer.items()})
+
+
+def _merge_parts(parts: Sequence[Part]) -> Part:
+    if len(parts) == 1:
+        return parts[0]
+    entries: dict[int, Entry] = {}
+    for part in parts:
+        entries.update(part.entries)
+    # Each part looks only at the names that it has seen, so small changes cost little.
+    numbers = sorted(entries)
+    for part in parts:
+        for start, end in part.seen:
+            seen = numbers[bisect_left(numbers, start) : bisect_left(numbers, end)]
+            for number in set(seen).difference(part.entries):
+                entries.pop(number, None)
+    return Part(union(*(part.seen for part in parts)), entries)

@@ -1,0 +1,66 @@
+"""Checkers that compare the calls on shared values with the model in crdt/sim/history.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from dynamo_ray.crdt.sim.history import Call, Events, Model, lasting_additions, shown
+from dynamo_ray.sim.checkers.history import FAILED, OK, History
+from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+
+
+def reads_match_model(model: Model) -> Iterable[str]:
+    """Check that each read shows the additions that it includes, less those that it removes."""
+    for call in model.calls:
+        if call.is_read and call.outcome == OK:
+            due = shown(call.kind, model.read_by(call.read).live)
+            if call.result != due:
+                yield f"{call} shows {call.result}, but the changes that it includes give {due}"
+
+
+def additions_kept(model: Model) -> Iterable[str]:
+    """Check that an acknowledged addition is there in the end, unless a removal has read it."""
+    for call, final in _acknowledged(model):
+        is_due = any(one.call is call for one in lasting_additions(call.batch))
+        if is_due and call not in final.changes:
+            yield f"{call} was acknowledged, but is missing in the end"
+
+
+def removals_hold(model: Model) -> Iterable[str]:
+    """Check that no addition that an acknowledged removal has read is there in the end."""
+    for call, final in _acknowledged(model):
+        for text in sorted(map(str, model.removed_by(call, call.read) & final.live)):
+            yield f"{text} is there in the end, although {call} removed it"
+
+
+def failures_invisible(model: Model) -> Iterable[str]:
+    """Check that no read includes a change that was reported as failed."""
+    included = {one for call in model.calls for one in model.read_by(call.read).changes}
+    for call in model.calls:
+        if call.outcome == FAILED and call in included:
+            yield f"{call} was reported as failed, but a read includes it"
+
+
+def _acknowledged(model: Model) -> Iterable[tuple[Call, Events]]:
+    """Yield each acknowledged call, and the events in its key after the recovery phase."""
+    # A change is exempt if power losses or disk faults destroyed all of its copies.
+    finals: dict[bytes, Events] = {}
+    for call in model.calls:
+        if call.is_final and call.outcome == OK and call.key not in finals:
+            finals[call.key] = model.read_by(call.read)
+    for call in model.calls:
+        is_lost = any(put.write.number in model.history.lost for put in call.puts[-1:])
+        if call.outcome == OK and not call.is_final and not is_lost and call.key in finals:
+            yield call, finals[call.key]
+
+
+CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
+
+
+def check_shared(
+    history: History, calls: Sequence[Call], failures: Iterable[str]
+) -> tuple[Verdict, ...]:
+    """Return the verdicts on `calls`. `failures` describes the final calls that failed."""
+    model = Model(history, calls)
+    verdicts = [Verdict(one.__name__, tuple(one(model))[:20]) for one in CHECKERS]
+    return *verdicts, Verdict("shared_answers", tuple(failures))

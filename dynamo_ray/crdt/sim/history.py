@@ -1,0 +1,202 @@
+"""The recorded calls on shared values, and a plain observed-remove model of what they mean.
+
+The model uses no code of core/crdt and decodes no payload. It identifies an addition by the call
+that made it, and keeps every addition and removal for ever.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.versions.version import Kind
+from dynamo_ray.sim.checkers.history import OK, OPEN, History, Read, Write, decode
+
+
+class Assigned(NamedTuple):
+    wall_ms: int
+    value: int
+
+
+class Fact(NamedTuple):
+    """Something that a call adds. `field` is "" in a set or flag.
+
+    `content` is an item, an assigned value, True for a flag, or None for "the field holds a set".
+    """
+
+    field: str
+    content: int | Assigned | None
+
+
+class Put(NamedTuple):
+    """A put other than a reservation. `read` is the latest read of its calls.
+
+    `batch` has all calls that the client combined into it, in order of invocation.
+    """
+
+    write: Write
+    read: Read | None
+    is_fold: bool
+    has_change: bool
+    batch: tuple[Call, ...]
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """A call of a method of a shared value. It is a read if it neither adds nor removes."""
+
+    client: str
+    key: bytes
+    kind: str
+    is_final: bool = False
+    """True if the call was made after the recovery phase."""
+    adds: tuple[Fact, ...] = ()
+    removes: Callable[[Fact], bool] | None = None
+    number: int = 0
+    """Ascends in order of invocation."""
+    invoked: int = 0
+    ended: int = 0
+    outcome: str = OPEN
+    result: Any = None
+    read: Read | None = None
+    batch: tuple[Call, ...] = field(default=(), repr=False)
+    """The calls with which it was last attempted, including itself."""
+    puts: list[Put] = field(default_factory=list)
+
+    @property
+    def is_read(self) -> bool:
+        return not self.adds and self.removes is None
+
+    def __str__(self) -> str:
+        what = "read" if self.is_read else "addition" if self.adds else "removal"
+        return f"{self.client}'s {what} on {self.key!r} at {self.invoked / 1e6:.6f} s"
+
+
+class Addition(NamedTuple):
+    call: Call
+    fact: Fact
+
+    def __str__(self) -> str:
+        return f"{tuple(self.fact)} of {self.call}"
+
+
+class Events(NamedTuple):
+    """The changes that a put or a read includes, and the additions that they made and removed."""
+
+    changes: frozenset[Call] = frozenset()
+    added: frozenset[Addition] = frozenset()
+    removed: frozenset[Addition] = frozenset()
+
+    @property
+    def live(self) -> frozenset[Addition]:
+        return self.added - self.removed
+
+
+def lasting_additions(batch: Sequence[Call]) -> list[Addition]:
+    """Return the additions of a batch of calls that no later call of the batch removes."""
+    return [
+        Addition(call, fact)
+        for at, call in enumerate(batch)
+        for fact in call.adds
+        if not any(later.removes and later.removes(fact) for later in batch[at + 1 :])
+    ]
+
+
+def joined(several: Iterable[Events]) -> Events:
+    return Events(*(frozenset().union(*column) for column in zip(*several, strict=True)))
+
+
+def shown(kind: str, additions: Iterable[Addition]) -> Any:
+    """Return what a read must return if exactly these additions are live."""
+    facts = {one.fact for one in additions}
+    if kind == "flag":
+        return bool(facts)
+    if kind == "set":
+        return {fact.content for fact in facts}
+    return {name: _field([x.content for x in facts if x.field == name]) for name, _ in facts}
+
+
+def _field(contents: Sequence[int | Assigned | None]) -> Any:
+    assigned = [one for one in contents if isinstance(one, Assigned)]
+    if len(assigned) == len(contents):
+        return max(assigned).value
+    return {one for one in contents if isinstance(one, int)}
+
+
+class Model:
+    """The events that each put and read of a run includes."""
+
+    def __init__(self, history: History, calls: Sequence[Call]) -> None:
+        self.history, self.calls = history, calls
+        self._of_write: dict[int, Events] = {}
+        puts = {put.write.number: put for call in calls for put in call.puts}
+        for _, put in sorted(puts.items()):
+            parts = [self.read_by(put.read)] if put.is_fold else []
+            parts += [self.change_of(call, put) for call in put.batch if put.has_change]
+            self._of_write[put.write.number] = joined(parts)
+
+    def change_of(self, call: Call, put: Put) -> Events:
+        added = frozenset(one for one in lasting_additions(put.batch) if one.call is call)
+        return Events(frozenset({call}), added, self.removed_by(call, put.read))
+
+    def removed_by(self, call: Call, read: Read | None) -> frozenset[Addition]:
+        """Return the additions that `call` removes: those that match in any sibling of `read`."""
+        if call.removes is None:
+            return frozenset()
+        visible = [events for kind, events in self._siblings(read) if kind == Kind.VALUE]
+        return frozenset(one for events in visible for one in events.live if call.removes(one.fact))
+
+    def read_by(self, read: Read | None) -> Events:
+        # Hidden duplicates count too, because whatever hides them must include them.
+        return joined(events for _, events in self._siblings(read))
+
+    def _siblings(self, read: Read | None) -> Iterator[tuple[int, Events]]:
+        if read is not None and read.state is not None:
+            for version in decode(read.state).versions:
+                number = self.history.by_dot[read.key, version.dot]
+                yield version.kind, self._of_write.get(number, Events())
+
+
+class SharedCounts(NamedTuple):
+    """How often the cases that matter for shared values occurred in a run."""
+
+    changes: int = 0
+    acknowledged: int = 0
+    combined: int = 0
+    folds: int = 0
+    reservations_minted_twice: int = 0
+    changes_minted_twice: int = 0
+    folds_minted_twice: int = 0
+    prunings: int = 0
+
+    def __str__(self) -> str:
+        if not self.changes:
+            return ""
+        twice = self.reservations_minted_twice + self.changes_minted_twice + self.folds_minted_twice
+        return (
+            f", {self.acknowledged} of {self.changes} changes of shared values acknowledged"
+            f" ({twice} of their puts minted twice)"
+        )
+
+
+NO_CALLS = SharedCounts()
+
+
+def counts_of(history: History, calls: Sequence[Call]) -> SharedCounts:
+    keys = {call.key for call in calls}
+    mints = Counter(one.write for one in history.mints if one.key in keys)
+    is_fold = {put.write.number: put.is_fold for call in calls for put in call.puts}
+    twice = Counter(is_fold.get(number) for number, times in mints.items() if times > 1)
+    changes = [call for call in calls if not call.is_read and not call.is_final]
+    return SharedCounts(
+        changes=len(changes),
+        acknowledged=sum(call.outcome == OK for call in changes),
+        combined=sum(any(len(put.batch) > 1 for put in call.puts) for call in changes),
+        folds=sum(is_fold.get(number, False) for number in mints),
+        reservations_minted_twice=twice[None],
+        changes_minted_twice=twice[False],
+        folds_minted_twice=twice[True],
+        prunings=sum(len(history.reaped.get(key, ())) for key in keys),
+    )

@@ -1,0 +1,288 @@
+"""The client's side of `exact.first_seen` and `exact.forget_seen` (first_seen/logic/).
+
+A call hashes its keys, and claims them at a coordinator in the name of its claimant.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sized
+from decimal import Decimal
+from hashlib import blake2b
+from operator import index
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dynamo_ray.client.arguments import Key, key_bytes, types_of
+from dynamo_ray.client.bounds import check_length, read_into, text_bytes
+from dynamo_ray.client.results import ExactFound
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.failover import ask_channel
+from dynamo_ray.client.transport.reply_errors import error_of_key
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.messages.encoding import unknown_kind
+from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
+from dynamo_ray.errors import (
+    BadRequestError,
+    OperationTimeoutError,
+    OverloadedError,
+    UnavailableError,
+    WrongTypeError,
+)
+from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, claimant, named_claimant
+from dynamo_ray.first_seen.logic.keys import ID_PREFIX
+from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_INDEX_BYTES
+from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, Claimed, ClientClaim
+from dynamo_ray.first_seen.logic.segments import digests_that_fit
+from dynamo_ray.first_seen.ray_task import current_run, warn
+from dynamo_ray.first_seen.stored_sets import StoredSet
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.exact.api import AsyncExactKeys
+
+TIME_OUTS = 5  # how many default time-outs a request may take, with its retries
+PAUSE_S = 0.05
+MAX_KEYS = MAX_INDEX_BYTES // DIGEST_BYTES  # more than any set holds
+KEY_BYTES = 72  # the least memory for a key's digest and its answer
+SHORT_KEY = 15  # so long a key takes no more memory than its digest
+MAX_UNFINISHED = 10_000
+REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
+NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
+TOO_OLD = "first_seen needs coordinators of a later release; run `dynamo-ray upgrade`"
+TOO_MANY = "a set of first_seen holds about 100 million keys; spread these over several names"
+FORGOTTEN_CALLS = (
+    f"first_seen has over {MAX_UNFINISHED:,} failed calls that were not repeated, so a repetition"
+    " of the oldest ones will find its own keys seen; pass call_id"
+)
+
+
+class Call(NamedTuple):
+    """The arguments of a call, prepared in the caller's thread, which knows the Ray task."""
+
+    name: bytes
+    digests: list[bytes]
+    claimant: bytes
+    run: object  # equal for a call and its repetition
+
+
+def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> Call:
+    digests, name = digests_of(keys), checked_text("name", name)
+    if call_id is not None:
+        call_id = checked_text("call_id", call_id)
+        return Call(name, digests, named_claimant(call_id), call_id)
+    run, call = current_run(), runtime.random_bytes(CALL_BYTES)
+    task, attempt, worker = run or (runtime.random_bytes(CALL_BYTES), 0, b"")
+    process = blake2b(worker, digest_size=PROCESS_BYTES).digest()
+    return Call(name, digests, claimant(task, attempt, process, call), run)
+
+
+def checked_text(argument: str, given: Any) -> bytes:
+    if not isinstance(given, str | bytes):
+        raise WrongTypeError(f"{argument} must be str or bytes, not {type(given).__name__}")
+    return key_bytes(given)
+
+
+def digests_of(keys: Any) -> list[bytes]:
+    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
+        raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
+    if isinstance(keys, Mapping) or hasattr(keys, "columns"):  # iterating gives the column names
+        raise WrongTypeError(
+            f"keys must be a sequence, not {type(keys).__name__}; pass one column of the batch"
+        )
+    if not isinstance(keys, Sized):
+        return _digests_of_iterator(keys)
+    check_length(keys, KEY_BYTES)
+    if isinstance(keys, range) and len(keys) > MAX_KEYS:
+        raise BadRequestError(TOO_MANY)
+    # Arrays of Arrow, NumPy and pandas convert their elements much faster than a loop would.
+    convert = getattr(keys, "to_pylist", None) or getattr(keys, "tolist", None)
+    return list(map(_digest, convert() if convert else keys))
+
+
+def _digests_of_iterator(keys: Iterable[Any]) -> list[bytes]:
+    held: list[Any] = []
+    unhashed: list[slice] = []
+
+    def add(chunk: list[Any]) -> None:
+        # Hashing takes most of the time, so short keys wait until the iterator has proved to end.
+        if types_of(chunk) <= {str, bytes, int} and text_bytes(chunk) <= SHORT_KEY * len(chunk):
+            unhashed.append(slice(len(held), len(held) + len(chunk)))
+            held.extend(chunk)
+        else:
+            held.extend(map(_digest, chunk))
+
+    read_into(held, keys, KEY_BYTES, add, kept_bytes=lambda _: 0)
+    for part in unhashed:
+        held[part] = map(_digest, held[part])
+    return held
+
+
+def _digest(key: Any) -> bytes:
+    if isinstance(key, str | bytes):
+        return blake2b(key_bytes(key) if isinstance(key, str) else key, digest_size=16).digest()
+    if isinstance(key, bool) or not hasattr(key, "__index__"):
+        raise WrongTypeError(
+            f"a key of first_seen must be str, bytes or int, not {type(key).__name__}; convert it,"
+            " and filter out nulls first"
+        )
+    try:
+        text = b"%d" % index(key)
+    except ValueError:  # Python limits the digits of an int, but not those of a Decimal
+        text = str(Decimal(index(key))).encode()
+    return blake2b(text, digest_size=DIGEST_BYTES, person=b"int").digest()
+
+
+class Unfinished:
+    """The claimants of recently failed calls, so that a repetition gets the keys they claimed."""
+
+    def __init__(self) -> None:
+        self._claimants: dict[object, list[bytes]] = {}  # several equal calls may have failed
+        self._count = 0
+
+    def resume(self, call: Call) -> Call:
+        signature = _signature(call) if self._count else None
+        if signature not in self._claimants:
+            return call
+        return call._replace(claimant=self._take(signature))
+
+    def remember(self, call: Call) -> None:
+        if isinstance(call.run, bytes):  # a call_id gives the same claimant anyway
+            return
+        self._claimants.setdefault(_signature(call), []).append(call.claimant)
+        self._count += 1
+        if self._count > MAX_UNFINISHED:
+            self._take(next(iter(self._claimants)))
+            warn(FORGOTTEN_CALLS)
+
+    def _take(self, signature: object) -> bytes:
+        earlier = self._claimants[signature].pop(0)
+        if not self._claimants[signature]:
+            del self._claimants[signature]
+        self._count -= 1
+        return earlier
+
+
+def _signature(call: Call) -> object:
+    # With the process id, forked children do not all resume their parent's call.
+    keys = blake2b(b"".join(call.digests), digest_size=16).digest()
+    return call.name, call.run, runtime.process_id(), keys
+
+
+class SeenSet:
+    """The requests of one call on a named set. `budget` is the call's overall time limit."""
+
+    def __init__(
+        self, exact: AsyncExactKeys, session: Session, name: bytes, budget: TimeBudget
+    ) -> None:
+        if (excess := len(ID_PREFIX + name) - session.settings.limits.key_bytes) > 0:
+            raise BadRequestError(
+                f"the set's name is {excess} bytes too long; use a shorter one, or raise the"
+                " setting limits.key_bytes"
+            )
+        self._session, self._budget = session, budget
+        self._stored = StoredSet(exact, name, self._budget)
+        self._may_have_claimed = False
+
+    async def first_seen(self, call: Call, usual_s: float) -> list[bool]:
+        distinct = list(dict.fromkeys(call.digests))
+        try:
+            flags = await self._claim_in_current_set(call.claimant, distinct, usual_s)
+        except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
+            if not self._may_have_claimed or _is_damage(error):
+                raise
+            if error.retryable:
+                cause = str(error).partition("; ")[0]  # its advice would deny the claim
+                raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
+            error.args = (f"{str(error).replace('nothing was applied: ', '')}; {REPEAT}",)
+            raise
+        if len(distinct) == len(call.digests):
+            return list(map(bool, flags))
+        unanswered = dict(zip(distinct, flags, strict=True))
+        return [bool(unanswered.pop(digest, False)) for digest in call.digests]
+
+    async def forget(self) -> None:
+        await self._stored.forget()
+
+    async def _claim_in_current_set(
+        self, claimant: bytes, digests: list[bytes], usual_s: float
+    ) -> bytes:
+        stored, was_forgotten = self._stored, False
+        while True:
+            id_ = await stored.open()
+            try:
+                flags = await self._claim_all(id_, claimant, digests, usual_s)
+            except BadRequestError as error:
+                if not _is_damage(error):
+                    raise
+                if await stored.is_current(id_):  # or else the log is being deleted
+                    if await stored.accept_rollback(id_):
+                        continue
+                    raise
+            else:
+                if await stored.is_current(id_):
+                    if was_forgotten:  # this call may have appended to the old log since
+                        await stored.delete_old_logs()
+                    return flags
+            was_forgotten = True
+
+    async def _claim_all(
+        self, id_: ExactFound, claimant: bytes, digests: list[bytes], usual_s: float
+    ) -> bytes:
+        step = min(MAX_DIGESTS, digests_that_fit(self._session.settings.limits.value_bytes))
+        flags = []
+        for at in range(0, len(digests), step):
+            some = b"".join(digests[at : at + step])
+            request = ClientClaim(self._stored.log_of(id_), id_.version, claimant, some)
+            with self._budget.step() as left_s:
+                flags.append(await self._claim(request, left_s, usual_s))
+        return b"".join(flags)
+
+    async def _claim(self, request: ClientClaim, left_s: float | None, usual_s: float) -> bytes:
+        ends_at = runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
+        problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
+        while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
+            channel = await self._coordinator(request.log, too_old)
+            reply = channel and await ask_channel(
+                self._session, channel, request, time_s if left_s else min(time_s, usual_s)
+            )
+            if isinstance(reply, Claimed):
+                if reply.flags is not None:
+                    self._may_have_claimed |= any(reply.flags)
+                    return reply.flags
+                problem = "the coordinator is still loading the keys that were seen so far"
+                if left_s is None:
+                    ends_at = runtime.monotonic() + TIME_OUTS * usual_s
+                continue
+            if channel is not None and isinstance(reply, Refused):
+                problem = reply.text or NO_MAJORITY
+                self._on_refused(channel, reply, too_old)
+            self._may_have_claimed |= channel not in (None, *too_old)
+            await asyncio.sleep(PAUSE_S)
+        raise OperationTimeoutError(0, 0, True, problem, REPEAT)
+
+    def _on_refused(self, channel: Channel, refusal: Refused, too_old: list[Channel]) -> None:
+        if refusal.text == unknown_kind(ClientClaim.KIND):
+            too_old.append(channel)
+            if len(too_old) >= len(self._session.channels.all_names()):
+                raise BadRequestError(TOO_OLD)
+        elif refusal.code in ALWAYS_REFUSED or refusal.code == Code.NO_MEMORY:
+            failure = Failure(0, refusal.code, 0, 0, refusal.text)
+            raise error_of_key(failure, True, self._session.settings.limits)
+        elif refusal.code in (Code.NOT_READY, Code.UNAVAILABLE):  # leaving, or cut off from nodes
+            self._session.mark_failed(channel)
+
+    async def _coordinator(self, log: bytes, excluded: list[Channel]) -> Channel | None:
+        """Return the coordinator that clients prefer for this log, so that only one caches it."""
+        channels = self._session.channels
+        self._session.ordered()  # lets coordinators that have recovered count as healthy again
+
+        def rank(name: str) -> tuple[bool, bool, bytes]:
+            return *channels.faults_of(name), blake2b(log + name.encode(), digest_size=8).digest()
+
+        names = [one for one in channels.all_names() if channels.named().get(one) not in excluded]
+        return await channels.reach(min(names, key=rank)) if names else None
+
+
+def _is_damage(error: Exception) -> bool:
+    return DAMAGED.text in str(error)

@@ -1,0 +1,111 @@
+"""`drop_seen`: removes duplicates from a Ray Dataset, however Ray repeats the work.
+
+    one row per key in each batch ─► shuffle: one row per key ─► materialize ─► claim the keys
+
+All tasks claim in the name of the one call of `drop_seen`. The answer for a key therefore never
+changes, whichever task asks, and in whatever batch. That cannot tell two rows of one key apart, so
+the shuffle comes first. Its result is kept, so that no pass claims a key that the next one lacks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from dynamo_ray.client.arguments import Key
+from dynamo_ray.client.bulk_write import RETRY_FOR_S
+from dynamo_ray.cluster.connecting import Way, open_async
+from dynamo_ray.cluster.datasets import missing_column, reachable_way
+from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
+from dynamo_ray.first_seen.client import Call, digests_of, prepare_call
+
+DIGEST, GROUP = "__dynamo_ray_digest", "__dynamo_ray_group"
+PARTITION_BYTES = 64 << 20
+PARTITION_ROWS = 250_000
+GROUPS_PER_PARTITION = 8  # Ray hashes groups to partitions, and several even out their sizes
+PAUSE_S = 0.2
+
+
+def drop_seen(
+    dataset: Any,
+    cluster: str | None = None,
+    *,
+    column: str,
+    name: Key = "default",
+    call_id: Key | None = None,
+    address: str | Sequence[str] | None = None,
+    token: str | None = None,
+) -> Any:
+    """Return a Dataset with one row for each key in `column` that is new to the set `name`.
+
+    The set is that of `exact.first_seen`, so later calls and other jobs drop these keys. The result
+    has the same keys in every pass over it, and whenever Ray repeats a task. If several rows have
+    the same key, any one is kept. The order of the rows is not kept.
+
+    `dataset` is computed and shuffled at once. Its keys join the set when the result is read. Pass
+    a `call_id` if the whole job may be run again: calls with the same one get the same keys.
+    """
+    if not hasattr(dataset, "map_batches"):
+        raise WrongTypeError(f"drop_seen takes a Ray Dataset, not {type(dataset).__name__}")
+    if not isinstance(column, str):
+        raise WrongTypeError(f"column must be the name of one column, not {column!r}")
+    call = prepare_call([], name, call_id)
+    way = reachable_way(cluster, address, token)
+    rows = dataset.materialize()
+    if not (count := rows.count()):
+        return rows
+    if problem := missing_column("dataset", rows.columns(), [column]):
+        raise BadRequestError(problem)
+    partitions = 1 + max(rows.size_bytes() // PARTITION_BYTES, count // PARTITION_ROWS)
+    groups = partitions * GROUPS_PER_PARTITION
+    whole_blocks = {"batch_format": "pyarrow", "batch_size": None}
+    distinct = (
+        rows.map_batches(hashed_rows, fn_args=(column, groups), **whole_blocks)
+        .groupby(GROUP, num_partitions=partitions)
+        .map_groups(distinct_rows, batch_format="pyarrow")
+        .materialize()
+    )
+    return distinct.map_batches(unseen_rows, fn_args=(way, call), **whole_blocks)
+
+
+def hashed_rows(rows: pa.Table, column: str, groups: int) -> pa.Table:
+    """Add the digest and the group of each row's key, and keep one row per key."""
+    if problem := missing_column("block", rows.column_names, [column]):
+        raise BadRequestError(problem)
+    digests = digests_of(rows[column])
+    numbers = [int.from_bytes(digest[-4:], "big") % groups for digest in digests]
+    rows = rows.append_column(DIGEST, pa.array(digests, pa.binary()))
+    return distinct_rows(rows.append_column(GROUP, pa.array(numbers, pa.int64())))
+
+
+def distinct_rows(rows: pa.Table) -> pa.Table:
+    """Keep one row per key, sorted by digest, so that a rerun gives the same order."""
+    digests = rows[DIGEST].to_pylist()
+    places = {digest: at for at, digest in reversed(list(enumerate(digests)))}
+    return rows.take(pa.array([places[digest] for digest in sorted(places)], pa.int64()))
+
+
+def unseen_rows(rows: pa.Table, way: Way, call: Call) -> pa.Table:
+    """Keep the rows whose keys belong to `call`, which claims those that are new."""
+    flags = asyncio.run(_claim(way, call._replace(digests=rows[DIGEST].to_pylist())))
+    return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
+
+
+async def _claim(way: Way, call: Call) -> list[bool]:
+    client = await open_async(way)
+    try:
+        gives_up_at = None
+        while True:
+            try:
+                return await client.exact._first_seen(call, None)
+            except DynamoError as error:
+                gives_up_at = gives_up_at or time.monotonic() + RETRY_FOR_S
+                if not error.retryable or time.monotonic() > gives_up_at:
+                    raise
+            await asyncio.sleep(PAUSE_S)
+    finally:
+        await client.close(0)

@@ -1,0 +1,206 @@
+"""The state machine that keeps a coordinator from answering out of a damaged log.
+
+    read the seal ─► load the log, and compare ─► append ─► move the seal forward ─► answer
+
+A log alone cannot show that its last segments are missing, or that a digest has changed. So an
+answer is held back until the seal covers the segments that it was computed from. Storing a seal
+overlaps with appending the next segment. See the rule sealed-claims in docs/architecture.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.values import value
+from dynamo_ray.first_seen.logic.checksums import (
+    Seal,
+    chained,
+    decode_seal,
+    empty_seal,
+    encode_seal,
+)
+from dynamo_ray.first_seen.logic.keys import needs_seal
+from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, SeenLog, Waiter
+from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.segments import Claim
+
+
+@value
+class ReadSeal:
+    """An effect: get the seal, then call `on_seal_read`."""
+
+
+@value
+class WriteSeal:
+    """An effect: put the seal if its key has `version`, then call `on_seal_written`."""
+
+    seal: bytes
+    version: int
+
+
+Effect = Read | Append | ReadSeal | WriteSeal | Reply
+
+
+class _Held(NamedTuple):
+    length: int  # of the log that the answer was computed from
+    waiter: Waiter
+    answer: Claimed
+
+
+class SealedLog:
+    """A coordinator's copy of one set. `prefix` names its log, `id_version` the id's version."""
+
+    def __init__(self, prefix: bytes, id_version: int, value_bytes: int) -> None:
+        self.prefix = prefix
+        self._id_version, self._value_bytes = id_version, value_bytes
+        self._held: deque[_Held] = deque()
+        self._is_reading_seal = False
+        self._writing: Seal | None = None
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._log = SeenLog(self._value_bytes, self._on_segment)
+        self._seal = empty_seal(self.prefix)
+        self._seal_version = 0
+        self._knows_seal = self._is_damaged = False
+        self._checksum = self._seal.checksum
+        self._checksums = {0: self._checksum}  # by length, from the seal's length on
+        self._least_length = 0  # that the log had before the latest Read began
+        self._probe: Read | None = None
+        self._is_probed = False
+
+    @property
+    def size(self) -> int:
+        return self._log.index.size
+
+    @property
+    def is_idle(self) -> bool:
+        return self._log.is_idle and not self._held and not self._has_requests
+
+    @property
+    def _has_requests(self) -> bool:
+        own = self._is_reading_seal or self._writing is not None or self._probe is not None
+        return own or self._log.has_request
+
+    def on_claim(self, to: Any, claim: Claim, deadline: float) -> list[Reply]:
+        return self._ask(Waiter(to, claim, deadline))
+
+    def advance(self, now: float) -> list[Effect]:
+        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
+        effects: list[Effect] = [*self._sorted(self._log.expire(now))]
+        if self._is_damaged or not self._knows_seal:
+            return effects if self._has_requests else [*effects, *self._start()]
+        if self._probe is not None:
+            return effects
+        if not (self._seal_version or self._is_probed or self._log.is_behind or self._log.is_idle):
+            # Without a seal, only later segments can show that the log does not end at a gap.
+            self._probe = Read(self._log.length, MAX_PAGE)
+            return [*effects, self._probe]
+        for effect in self._log.advance(now):
+            effects += self._sorted([effect]) if isinstance(effect, Reply) else [effect]
+        if self._held and self._writing is None:
+            self._writing = Seal(self._log.length, self._checksum, self._id_version)
+            effects.append(WriteSeal(encode_seal(self.prefix, self._writing), self._seal_version))
+        return effects
+
+    def on_read(self, page: list[bytes | None]) -> list[Reply]:
+        if self._probe is not None:
+            # The gets of a page are not one snapshot, so a gap counts only in the next read.
+            first, self._probe, self._is_probed = self._probe.first, None, True
+            if present := [at for at, segment in enumerate(page, 1) if segment is not None]:
+                self._least_length = first + present[-1]
+                self._log.catch_up()
+            return []
+        replies = self._log.on_read(page)
+        if not self._log.is_behind and self._log.length < self._least_length:
+            self._is_damaged = True
+        return self._sorted(replies)
+
+    def on_appended(self, is_stored: bool) -> list[Reply]:
+        return self._sorted(self._log.on_appended(is_stored))
+
+    def on_failed(self, refusal: Refused) -> list[Reply]:
+        """Refuse the waiting claims, because a Read, Append or ReadSeal has failed."""
+        self._probe, self._is_reading_seal = None, False
+        return [*self._sorted(self._log.on_failed(refusal)), *self._refuse_held(refusal)]
+
+    def on_seal_read(self, stored: bytes | None, version: int) -> list[Reply]:
+        self._is_reading_seal = False
+        seal = empty_seal(self.prefix) if stored is None else decode_seal(self.prefix, stored)
+        is_missing = stored is None and (needs_seal(self.prefix) or self._seal_version > 0)
+        if seal is None or is_missing:
+            self._is_damaged = True
+            return []
+        self._knows_seal = True
+        self._is_damaged |= self._checksums.get(seal.length, seal.checksum) != seal.checksum
+        self._adopt(seal, version)
+        if seal.length <= self._log.length:
+            return self._release()
+        # Another coordinator is ahead, and its seal can be checked only against its segments.
+        self._least_length = seal.length
+        self._log.catch_up()
+        held, self._held = self._held, deque()
+        return [reply for one in held for reply in self._ask(one.waiter)]
+
+    def on_seal_written(self, version: int | None) -> list[Reply]:
+        """Finish a WriteSeal. `version` is the new one, or None if the condition failed."""
+        assert self._writing is not None
+        seal, self._writing = self._writing, None
+        if version is None:
+            self._knows_seal = False
+            return []
+        self._adopt(seal, version)
+        return self._release()
+
+    def on_seal_failed(self, refusal: Refused) -> list[Reply]:
+        """Refuse the held claims, because a WriteSeal failed or has an unknown outcome."""
+        self._writing, self._knows_seal = None, False
+        return self._refuse_held(refusal)
+
+    def _start(self) -> list[Effect]:
+        if self._is_damaged:  # the next claim loads the log again, which may have been mended
+            replies = self.on_failed(DAMAGED)
+            self._start_over()
+            return [*replies]
+        self._is_reading_seal = not self.is_idle
+        return [ReadSeal()] if self._is_reading_seal else []
+
+    def _ask(self, waiter: Waiter) -> list[Reply]:
+        return self._sorted(self._log.on_claim(waiter, waiter.claim, waiter.deadline))
+
+    def _on_segment(self, length: int, segment: bytes) -> None:
+        self._checksum = chained(self._checksum, segment)
+        if length >= self._seal.length:
+            self._checksums[length] = self._checksum
+        if length == self._seal.length and self._checksum != self._seal.checksum:
+            self._is_damaged = True
+
+    def _adopt(self, seal: Seal, version: int) -> None:
+        self._seal, self._seal_version = seal, version
+        self._checksums = {n: one for n, one in self._checksums.items() if n >= seal.length}
+
+    def _sorted(self, replies: list[Reply]) -> list[Reply]:
+        """Hold back the log's answers that are not sealed, and address the rest to the callers."""
+        ready = []
+        for reply in replies:
+            if isinstance(reply.message, Claimed) and reply.message.flags is not None:
+                self._held.append(_Held(self._log.length, reply.to, reply.message))
+            else:
+                ready.append(Reply(reply.to.to, reply.message))
+        return ready + self._release()
+
+    def _release(self) -> list[Reply]:
+        ready = []
+        while self._held and not self._is_damaged and self._held[0].length <= self._seal.length:
+            _, waiter, answer = self._held.popleft()
+            ready.append(Reply(waiter.to, answer))
+        return ready
+
+    def _refuse_held(self, refusal: Refused) -> list[Reply]:
+        # These claims are stored, but NO_MEMORY would tell their callers that nothing was applied.
+        if refusal.code == Code.NO_MEMORY:
+            refusal = Refused(Code.UNKNOWN, refusal.text)
+        held, self._held = self._held, deque()
+        return [Reply(one.waiter.to, refusal) for one in held]

@@ -1,0 +1,50 @@
+"""The stored form of a log's seal, which says what the log must hold at least.
+
+    u8 format = 1 · u64 number of segments · their checksum (16 bytes) · u64 version of the set's id
+    · checksum of the log's prefix and the fields before (16 bytes)
+
+The checksum of the segments is a hash chain that starts from the log's prefix.
+"""
+
+from __future__ import annotations
+
+import struct
+from hashlib import blake2b
+from typing import NamedTuple
+
+from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT
+
+FORMAT = 1
+FIELDS = struct.Struct(">BQ16sQ")
+
+
+class Seal(NamedTuple):
+    length: int
+    checksum: bytes
+    id_version: int = 0
+
+
+def chained(checksum: bytes, segment: bytes) -> bytes:
+    return blake2b(checksum + segment, digest_size=16).digest()
+
+
+def empty_seal(log: bytes) -> Seal:
+    return Seal(0, chained(b"", log))
+
+
+def first_seal(log: bytes) -> Seal:
+    """Return the seal of a new log, which holds FIRST_SEGMENT."""
+    return Seal(1, chained(empty_seal(log).checksum, FIRST_SEGMENT))
+
+
+def encode_seal(log: bytes, seal: Seal) -> bytes:
+    fields = FIELDS.pack(FORMAT, *seal)
+    return fields + chained(log, fields)
+
+
+def decode_seal(log: bytes, stored: bytes) -> Seal | None:
+    """Return None if `stored` is not a seal of this log."""
+    if len(stored) < FIELDS.size:
+        return None
+    seal = Seal(*FIELDS.unpack_from(stored)[1:])
+    return seal if encode_seal(log, seal) == stored else None

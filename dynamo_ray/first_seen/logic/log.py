@@ -1,0 +1,210 @@
+"""The state machine that answers claims on one set, at a coordinator.
+
+    claims ─► look up in the index ─► append the new keys as the next segment, if it is absent
+                    ▲                        │ appended: add it to the index, and answer
+                    └── read what is missing ┘ it exists: another coordinator has appended
+
+A key is granted only once its segment is stored, and a segment is computed from all earlier ones.
+The index is therefore only a cache, and any number of coordinators can serve the same set. See the
+rule first-claim in docs/architecture.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.values import value
+from dynamo_ray.first_seen.logic import segments
+from dynamo_ray.first_seen.logic.callers import takes_over
+from dynamo_ray.first_seen.logic.index import ClaimIndex
+from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.segments import Claim, MalformedSegmentError, split_digests
+
+MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
+# Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.
+STEP_BYTES = 128 * 1024
+MAX_PAGE = 250
+MAX_WAITING = 1000
+
+LOADING = Claimed(None)
+TIMED_OUT = Refused(Code.UNKNOWN, "the coordinator could not append to the set's log in time")
+BUSY = Refused(Code.OVERLOADED, "too many calls of first_seen are waiting for this set")
+TOO_LARGE = Refused(
+    Code.BAD_REQUEST,
+    "the set of first_seen has reached its limit of about 100 million keys; spread the keys over"
+    " several names, or call forget_seen",
+)
+DAMAGED = Refused(
+    Code.BAD_REQUEST,
+    "this set of first_seen is damaged, because one of its exact keys is missing or was changed;"
+    " restore a backup, or call forget_seen to start it again",
+)
+
+
+@value
+class Read:
+    """An effect: get `count` segments from number `first` on, then call `on_read`."""
+
+    first: int
+    count: int
+
+
+@value
+class Append:
+    """An effect: put a segment if it is absent, then call `on_appended`."""
+
+    number: int
+    segment: bytes
+
+
+class Waiter(NamedTuple):
+    to: Any
+    claim: Claim
+    deadline: float
+
+
+class _Round(NamedTuple):
+    waiters: list[Waiter]
+    flags: list[bytes]
+    granted: list[Claim]
+
+
+class SeenLog:
+    """A coordinator's copy of one log. It has at most one Read or Append in flight.
+
+    `on_segment` is told each segment that joins the index, after the log's new length.
+    """
+
+    def __init__(
+        self, value_bytes: int, on_segment: Callable[[int, bytes], None] = lambda *_: None
+    ) -> None:
+        self.index = ClaimIndex()
+        self._on_segment = on_segment
+        self._step_bytes = min(STEP_BYTES, value_bytes)
+        self.length = 0  # of the part of the log that is in the index
+        self.is_behind = self._is_loading = True
+        self._is_reading = False
+        self._page = 1
+        self._waiting: deque[Waiter] = deque()
+        self._round: _Round | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting and not self.has_request
+
+    @property
+    def has_request(self) -> bool:
+        return self._is_reading or self._round is not None
+
+    def catch_up(self) -> None:
+        """Read to the log's end before answering another claim."""
+        self.is_behind = True
+
+    def on_claim(self, to: Any, claim: Claim, deadline: float) -> list[Reply]:
+        if len(self._waiting) >= MAX_WAITING:
+            return [Reply(to, BUSY)]
+        self._waiting.append(Waiter(to, claim, deadline))
+        return []
+
+    def expire(self, now: float) -> list[Reply]:
+        """Answer the waiting claims whose time is up."""
+        late = LOADING if self._is_loading and self.length else TIMED_OUT
+        replies = [Reply(one.to, late) for one in self._waiting if one.deadline <= now]
+        if replies:
+            self._waiting = deque(one for one in self._waiting if one.deadline > now)
+        return replies
+
+    def advance(self, now: float) -> list[Read | Append | Reply]:
+        """Take the next step. Call this after each event, and regularly unless `is_idle`."""
+        effects: list[Read | Append | Reply] = [*self.expire(now)]
+        if not self._waiting or self.has_request:
+            return effects
+        if self.is_behind:
+            self._is_reading = True
+            return [*effects, Read(self.length, self._page)]
+        round_ = self._next_round()
+        if not round_.granted:
+            return [*effects, *_answers(round_)]
+        if self.index.size >= MAX_INDEX_BYTES:
+            return [*effects, *(Reply(one.to, TOO_LARGE) for one in round_.waiters)]
+        self._round = round_
+        return [*effects, Append(self.length, segments.encode(round_.granted))]
+
+    def on_read(self, page: Sequence[bytes | None]) -> list[Reply]:
+        """Add the segments of a Read to the index. None stands for a segment that is absent."""
+        self._is_reading, size = False, 0
+        for count, segment in enumerate(page, 1):
+            if segment is None:
+                self.is_behind = self._is_loading = False
+                self._page = 2
+                break
+            try:
+                self._add(segment)
+            except MalformedSegmentError:
+                return self.on_failed(DAMAGED)
+            size += len(segment)
+            self._page = count if size >= STEP_BYTES else min(MAX_PAGE, 2 * count)
+            if size >= STEP_BYTES:
+                break
+        return []
+
+    def on_appended(self, is_stored: bool) -> list[Reply]:
+        """Finish an Append. `is_stored` is False if the segment existed already."""
+        assert self._round is not None
+        round_, self._round = self._round, None
+        if is_stored:
+            self._add(segments.encode(round_.granted))
+            return _answers(round_)
+        self.is_behind = True
+        self._waiting.extendleft(reversed(round_.waiters))
+        return []
+
+    def on_failed(self, refusal: Refused) -> list[Reply]:
+        """Refuse all claims, because a Read or Append failed or has an unknown outcome."""
+        # A segment that is stored late is valid, and its claimants find it when they ask again.
+        waiters = [*(self._round.waiters if self._round else ()), *self._waiting]
+        self._waiting.clear()
+        self._round, self._is_reading, self._page = None, False, 1
+        return [Reply(one.to, refusal) for one in waiters]
+
+    def _add(self, segment: bytes) -> None:
+        for claim in segments.decode(segment):
+            self.index.add(claim)
+        self.length += 1
+        self._on_segment(self.length, segment)
+
+    def _next_round(self) -> _Round:
+        round_, size = _Round([], [], []), len(segments.FORMAT)
+        pending: dict[bytes, bytes] = {}  # the keys that this round has granted so far
+        while self._waiting:
+            size += segments.CLAIM_HEAD.size + len(self._waiting[0].claim.digests)
+            if round_.waiters and size > self._step_bytes:
+                break
+            waiter = self._waiting.popleft()
+            flags, granted = self._decide(waiter.claim, pending)
+            round_.waiters.append(waiter)
+            round_.flags.append(flags)
+            if granted:
+                round_.granted.append(Claim(waiter.claim.claimant, b"".join(granted)))
+                pending.update(dict.fromkeys(granted, waiter.claim.claimant))
+        return round_
+
+    def _decide(self, claim: Claim, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
+        """Return the answer for each key of a claim, and the keys that it must add to the log."""
+        digests, claimant = split_digests(claim.digests), claim.claimant
+        flags, granted = bytearray(), []
+        for digest, stored in zip(digests, self.index.holders(digests), strict=True):
+            holder = pending.get(digest, stored)
+            is_granted = holder is None or takes_over(claimant, holder)
+            if is_granted:
+                granted.append(digest)
+            flags.append(is_granted or holder == claimant)
+        return bytes(flags), granted
+
+
+def _answers(round_: _Round) -> list[Reply]:
+    pairs = zip(round_.waiters, round_.flags, strict=True)
+    return [Reply(waiter.to, Claimed(flags)) for waiter, flags in pairs]

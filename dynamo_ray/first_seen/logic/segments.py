@@ -1,0 +1,59 @@
+"""The stored form of a set's log. Each segment is one exact key, which is written once.
+
+key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
+value    u8 format = 1, then for each claim: claimant (24 bytes) · u32 count · the digests
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from dynamo_ray.first_seen.logic.messages import CLAIMANT_BYTES, DIGEST_BYTES
+
+FORMAT = b"\x01"
+CLAIM_HEAD = struct.Struct(f">{CLAIMANT_BYTES}sI")
+FIRST_SEGMENT = FORMAT + bytes(CLAIM_HEAD.size)
+"""A claim of no keys, with which a log begins unless an earlier release has created it."""
+
+
+class Claim(NamedTuple):
+    claimant: bytes
+    digests: bytes
+
+
+class MalformedSegmentError(ValueError):
+    """Raised for bytes that are not a segment in this release's format."""
+
+
+def segment_key(log: bytes, number: int) -> bytes:
+    return b"%b%012d" % (log, number)
+
+
+def digests_that_fit(value_bytes: int) -> int:
+    """Return how many digests one claim can have if its segment must fit in `value_bytes`."""
+    return max(1, (value_bytes - len(FORMAT) - CLAIM_HEAD.size) // DIGEST_BYTES)
+
+
+def split_digests(digests: bytes) -> list[bytes]:
+    return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
+
+
+def encode(claims: Iterable[Claim]) -> bytes:
+    parts = [FORMAT]
+    for claimant, digests in claims:
+        parts += CLAIM_HEAD.pack(claimant, len(digests) // DIGEST_BYTES), digests
+    return b"".join(parts)
+
+
+def decode(segment: bytes) -> list[Claim]:
+    claims, at = [], len(FORMAT)
+    while segment.startswith(FORMAT) and at + CLAIM_HEAD.size <= len(segment):
+        claimant, count = CLAIM_HEAD.unpack_from(segment, at)
+        start = at + CLAIM_HEAD.size
+        at = start + count * DIGEST_BYTES
+        claims.append(Claim(claimant, segment[start:at]))
+    if not claims or at != len(segment):
+        raise MalformedSegmentError
+    return claims

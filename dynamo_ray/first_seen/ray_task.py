@@ -1,0 +1,92 @@
+"""Identifies the Ray task that the calling thread is running, without importing Ray.
+
+Ray marks only one kind of repetition: a task that it runs again keeps its id. Wherever Ray can
+repeat work without that mark, the caller is warned.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from dynamo_ray.process import forks, runtime, subprocesses
+from dynamo_ray.ray_compat import ray_internals
+
+CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
+NO_TASK = (
+    "Ray does not know this thread as part of a task; call it from the task's own thread, use"
+    " dynamo_ray.drop_seen for a Dataset, or pass call_id"
+)
+IN_RAY_DATA = (
+    "Ray Data repeats work in new tasks (a second pass over a lazy Dataset, its own reconstruction)"
+    " and within a task (retried_map_errors); use dynamo_ray.drop_seen, or pass call_id"
+)
+CHILD_PROCESS = "this process was started by a Ray task and may outlive it; pass call_id"
+SUBTASK = "a task submitted this task, and would submit a new one if it ran again; pass call_id"
+ASYNC_ACTOR = "Ray does not count the attempts of an async actor's methods; pass call_id"
+REMIND_S = 600  # a driver may have connected, or begun other work, since the last warning
+TELL_S = 60.0  # importing Ray is slow on a busy machine
+
+
+class Run(NamedTuple):
+    """A run of a task. Processes that it forks belong to the same run."""
+
+    task: bytes
+    attempt: int
+    worker: bytes = b""  # tells apart the runs of an async actor's method after a restart
+
+
+def current_run() -> Run | None:
+    """Return the current run of a Ray task, or None outside a task. Warns if that is not enough."""
+    ray = sys.modules.get("ray")
+    context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
+    run = None
+    if context is None or not ray_internals.is_worker(context):
+        doubt = CHILD_PROCESS if _descends_from_a_task() else None
+    elif not context.get_task_name():  # Ray makes up a task id for such a thread
+        doubt = NO_TASK
+    else:
+        # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
+        task = f"{ray_internals.session_name(context)}/{context.get_task_id()}"
+        attempt = ray_internals.task_attempt(context)
+        run, doubt = Run(task.encode(), attempt, context.get_worker_id().encode()), _doubt(context)
+    if doubt:
+        warn(CANNOT_KNOW + doubt, stacklevel=5)
+    return run
+
+
+def warn(text: str, stacklevel: int = 2) -> None:
+    """Issue a RuntimeWarning. Within a task, also tell its driver, which may not see its output."""
+    warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
+    worker = None if forks.has_inherited_ray() else ray_internals.task_worker()
+    if worker is not None or _descends_from_a_task():
+        _tell_driver_once(worker, text, int(runtime.monotonic() // REMIND_S))
+
+
+@lru_cache(maxsize=100)
+def _tell_driver_once(worker: Any, text: str, _period: int) -> None:
+    if worker is None:
+        with suppress(OSError):  # the warning is still in this process's output
+            subprocesses.call("dynamo_ray.actors.ray_cluster.driver_notice", "main", [text], TELL_S)
+        return
+    ray_internals.tell_driver(worker, text, runtime.wall_s())
+
+
+def _doubt(context: Any) -> str | None:
+    """Return why the id of the current task may change although its work is a repetition."""
+    if context.get_task_function_name().startswith("ray.data."):
+        return IN_RAY_DATA
+    if forks.has_inherited_ray():
+        return CHILD_PROCESS
+    if ray_internals.is_subtask(context):
+        return SUBTASK
+    return ASYNC_ACTOR if ray_internals.is_async_actor(context) else None
+
+
+def _descends_from_a_task() -> bool:
+    # The driver of a submitted job is started by an actor too, but Ray never repeats it.
+    return "RAY_RAYLET_PID" in os.environ and "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ

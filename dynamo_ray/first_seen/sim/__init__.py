@@ -1,0 +1,1 @@
+"""The simulator's clients and checkers for `first_seen`."""

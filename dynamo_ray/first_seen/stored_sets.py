@@ -1,0 +1,174 @@
+"""Creates, checks and deletes the exact keys of a `first_seen` set (first_seen/logic/keys.py).
+
+The order of the steps lets damage be told from work in progress. A new log gets its first segment
+and its seal before the id names it. Forgetting marks the log as void, then deletes the id, then the
+log, and the mark last. So a log with claims is always either named by the id or void.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from dynamo_ray.client.results import ExactFound
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.errors import BadRequestError, ConditionFailedError
+from dynamo_ray.first_seen.logic import keys
+from dynamo_ray.first_seen.logic.checksums import decode_seal, empty_seal, encode_seal, first_seal
+from dynamo_ray.first_seen.logic.keys import SEAL, VOID
+from dynamo_ray.first_seen.logic.log import DAMAGED
+from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT, segment_key
+from dynamo_ray.first_seen.ray_task import warn
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.exact.api import AsyncExactKeys
+
+DELETE_KEYS = 1000
+ROLLED_BACK = (
+    "first_seen's set {!r} lacks some claims since a restore or `repair accept-loss`, so their"
+    " keys can be granted again; back up a set while it is not in use to get all of it"
+)
+
+
+class StoredSet:
+    def __init__(self, exact: AsyncExactKeys, name: bytes, budget: TimeBudget) -> None:
+        self._exact, self._name, self._budget = exact, name, budget
+        self._id_key, self._logs = keys.ID_PREFIX + name, keys.logs_of(name)
+
+    def log_of(self, id_: ExactFound) -> bytes:
+        return b"%b%b:" % (self._logs, id_.value or b"")
+
+    async def open(self) -> ExactFound:
+        """Return the set's id, and create the set if there is none. Raises if it is damaged."""
+        while True:
+            id_ = await self._get(self._id_key)
+            if await self._is_damaged(id_):
+                if await self.is_current(id_):
+                    raise BadRequestError(DAMAGED.text)
+            elif id_.value is not None:
+                return id_
+            elif created := await self._create():
+                return created
+
+    async def is_current(self, id_: ExactFound) -> bool:
+        return (await self._get(self._id_key)).version == id_.version
+
+    async def accept_rollback(self, id_: ExactFound) -> bool:
+        """Go on with what is left of a log, if an operator has rolled it back. Return whether so.
+
+        A backup is no snapshot, so it can hold a seal without the segments just before it. Only a
+        restore and `accept-loss` make the id's version jump.
+        """
+        log = self.log_of(id_)
+        stored = await self._get(log + SEAL)
+        if stored.value is None:
+            seal = None if keys.needs_seal(log) else empty_seal(log)
+        else:
+            seal = decode_seal(log, stored.value)
+        if seal is None or id_.version < seal.id_version + VERSION_GAP:
+            return False
+        name = self._name.decode(errors="backslashreplace")
+        warn(ROLLED_BACK.format(name))
+        empty = encode_seal(log, empty_seal(log)._replace(id_version=id_.version))
+        with suppress(ConditionFailedError):
+            await self._put(log + SEAL, empty, stored.version)
+        return True
+
+    async def forget(self) -> None:
+        while (id_ := await self._get(self._id_key)).value is not None:
+            if keys.is_id(id_.value):
+                await self._exact.put(self.log_of(id_) + VOID, b"")
+            with suppress(ConditionFailedError):
+                await self._exact.delete(self._id_key, if_version=id_.version)
+                break
+        await self.delete_old_logs()
+
+    async def delete_old_logs(self) -> None:
+        async for log in self._each_log():
+            if await self._is_being_created(log):
+                continue
+            # An id is written before the segments of its log, so those of any other are garbage.
+            if log != self.log_of(await self._get(self._id_key)):
+                await self._delete_log(log)
+
+    async def _is_damaged(self, id_: ExactFound) -> bool:
+        """Return whether the id was deleted or replaced. The coordinator checks the log itself."""
+        if id_.value is not None:
+            log = self.log_of(id_)
+            if not keys.is_id(id_.value):
+                return True
+            if keys.needs_seal(log) or (await self._get(log + SEAL)).value is not None:
+                return False
+        async for log in self._each_log():
+            if log != self.log_of(id_) and await self._has_lost_its_id(log):
+                return True
+        return False
+
+    async def _has_lost_its_id(self, log: bytes) -> bool:
+        # The reads follow the life of a log, so that it cannot be made and forgotten in between.
+        return (
+            await self._has_claims(log)
+            and log != self.log_of(await self._get(self._id_key))
+            and (await self._get(log + VOID)).value is None
+            and await self._has_claims(log)
+        )
+
+    async def _has_claims(self, log: bytes) -> bool:
+        if (await self._get(log + SEAL)).value not in (None, encode_seal(log, first_seal(log))):
+            return True
+        # A call that overlaps forgetting can leave segments behind, but not the first one.
+        for number in (0, 1) if keys.needs_seal(log) else (0,):
+            if (await self._get(segment_key(log, number))).value is None:
+                return False
+        return True
+
+    async def _is_being_created(self, log: bytes) -> bool:
+        is_bare = {*await self._list(log, None, 3)} <= {segment_key(log, 0), log + SEAL}
+        return is_bare and not await self._has_claims(log)
+
+    async def _create(self) -> ExactFound | None:
+        """Create the set and return its id, or None if another call was faster."""
+        id_ = keys.new_id(runtime.random_bytes(keys.ID_BYTES))
+        log = self.log_of(ExactFound(id_, 0))
+        first = {segment_key(log, 0): FIRST_SEGMENT, log + SEAL: encode_seal(log, first_seal(log))}
+        for key, value in first.items():
+            await self._put(key, value, 0)
+        with suppress(ConditionFailedError):
+            return ExactFound(id_, await self._put(self._id_key, id_, 0))
+        for key in first:
+            with self._budget.step() as left_s:
+                await self._exact.delete(key, timeout_s=left_s)
+        return None
+
+    async def _delete_log(self, log: bytes) -> None:
+        after = None
+        while listed := await self._list(log, after, DELETE_KEYS):
+            await self._exact.delete_many([key for key in listed if key != log + VOID])
+            after = listed[-1]
+        await self._exact.delete(log + VOID)
+
+    async def _each_log(self) -> AsyncIterator[bytes]:
+        """Yield the prefix of each log of this name."""
+        after = None
+        while listed := await self._list(self._logs, after, 1):
+            id_, colon, _ = listed[0].removeprefix(self._logs).partition(b":")
+            log = self._logs + id_ + colon
+            if colon:
+                yield log
+            after = max(listed[0], log + VOID if colon else log)
+
+    async def _list(self, prefix: bytes, after: bytes | None, limit: int) -> list[bytes]:
+        with self._budget.step() as left_s:
+            listing = self._exact.keys(prefix, after=after, limit=limit, timeout_s=left_s)
+            return [key async for key in listing]
+
+    async def _get(self, key: bytes) -> ExactFound:
+        with self._budget.step() as left_s:
+            return await self._exact.get(key, timeout_s=left_s)
+
+    async def _put(self, key: bytes, value: bytes, version: int) -> int:
+        with self._budget.step() as left_s:
+            return (await self._exact.put(key, value, if_version=version, timeout_s=left_s)).version

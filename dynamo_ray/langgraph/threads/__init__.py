@@ -1,0 +1,1 @@
+"""The stored form of a LangGraph thread, and the code that reads and rewrites it."""

@@ -1,0 +1,99 @@
+"""Pure functions that decide which entries and keys of a thread are no longer needed.
+
+The functions for keys must be given a head that was read *after* the keys were listed. A key is
+written only while its area and its epoch are in the head, and neither ever returns. So a key that
+is garbage by that head can never be referenced again, and no decision depends on a clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from dynamo_ray.langgraph.layout import ThreadKeys, parse_piece
+from dynamo_ray.langgraph.threads import ordering
+from dynamo_ray.langgraph.threads.records import (
+    CheckpointEntry,
+    Entry,
+    Head,
+    has_unordered,
+    large_values,
+)
+
+
+def unreferenced_keys(
+    listed: Iterable[bytes], head: Head, entries: Iterable[Entry], keys: ThreadKeys
+) -> list[bytes]:
+    """Return all garbage among the listed keys of a thread, given all of its entries."""
+    areas = {head.value_area, head.page_area, head.staging_area}
+    referenced = {(one.epoch, one.number) for entry in entries for one in large_values(entry)}
+    next_value = head.epoch, head.value_count  # the current run may be writing this and later ones
+
+    def is_garbage(key: bytes) -> bool:
+        if key.startswith(keys.values(head.value_area)):
+            value = parse_piece(key)
+            return value not in referenced and value < next_value
+        if key.startswith(keys.pages(head.value_area)):  # a copy stores both kinds in one area
+            return head.value_area != head.page_area
+        return keys.area_of(key) not in areas
+
+    return [key for key in listed if is_garbage(key)]
+
+
+def abandoned_pieces(pieces: Iterable[bytes], head: Head) -> list[bytes]:
+    """Return the pieces that ended runs wrote but did not commit. This needs no entries."""
+    committed = dict(head.ended)
+
+    def is_abandoned(key: bytes) -> bool:
+        epoch, number = parse_piece(key)
+        return epoch in committed and number >= committed[epoch]
+
+    return [key for key in pieces if is_abandoned(key)]
+
+
+def latest_only(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the entries that remain if each namespace keeps only its latest checkpoint."""
+    puts = {(one.namespace, one.id): one for one in entries if isinstance(one, CheckpointEntry)}
+    visible = [one for one in puts.values() if not one.is_hidden]
+    visible.sort(key=lambda one: one.number)
+    if has_unordered(entries):
+        rank = ordering.ranks(entries)
+        visible.sort(key=lambda one: rank[one.namespace, one.id])
+    latest = {one.namespace: one.number for one in visible}
+    return survivors(entries, lambda checkpoint: latest[checkpoint.namespace] == checkpoint.number)
+
+
+def survivors(entries: Sequence[Entry], keeps: Callable[[CheckpointEntry], bool]) -> list[Entry]:
+    """Return the checkpoints that `keeps` accepts, with their writes, in the order of `entries`.
+
+    Ancestors from which their delta channels are rebuilt also remain, but are hidden.
+    """
+    checkpoints = {
+        (entry.namespace, entry.id): entry
+        for entry in entries
+        if isinstance(entry, CheckpointEntry)
+    }
+    kept = {name: one for name, one in checkpoints.items() if not one.is_hidden and keeps(one)}
+    needed: dict[tuple[str, str], set[str]] = {}  # ancestor -> the channels that are read from it
+    for checkpoint in kept.values():
+        channels = set(checkpoint.replays)
+        while channels and checkpoint.parent is not None:
+            name = checkpoint.namespace, checkpoint.parent
+            if name not in checkpoints:
+                break
+            channels -= needed.setdefault(name, set())  # an earlier walk has followed these
+            needed[name] |= channels
+            checkpoint = checkpoints[name]
+            channels &= set(checkpoint.replays)
+    for name in needed.keys() - kept.keys():
+        ancestor = checkpoints[name]
+        seeds = {one: body for one, body in ancestor.channels.items() if one in needed[name]}
+        kept[name] = ancestor._replace(is_hidden=True, channels=seeds)
+
+    remaining: list[Entry] = []
+    for entry in entries:
+        owner = kept.get((entry.namespace, entry.id))
+        if owner is not None and not isinstance(entry, CheckpointEntry):
+            remaining.append(entry)
+        elif owner is not None and owner.number == entry.number:
+            remaining.append(owner)
+    return remaining

@@ -1,0 +1,56 @@
+"""Pure functions that order checkpoints that were not put in the order of their history.
+
+LangGraph orders checkpoints by id, but ids follow the clocks of their writers. So a run's new
+checkpoint comes after all that were stored before it, whatever its id. A checkpoint that is put
+again keeps its place, an imported one takes the place of its id, and none comes before its parent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+from dynamo_ray.langgraph.threads.records import CheckpointEntry, Entry
+
+Name = tuple[str, str]  # a checkpoint's namespace and id
+Rank = tuple[str, int]  # an id, and how many places after it
+
+
+def is_next(entry: CheckpointEntry, latest: CheckpointEntry | None, stored: Container[str]) -> bool:
+    """Return whether the end of the log is the right place for a checkpoint of unknown age.
+
+    `stored` holds its id and its parent's, if they are in the log already.
+    """
+    if latest is not None and entry.id == latest.id:
+        return True
+    if entry.id in stored or (entry.parent is not None and entry.parent not in stored):
+        return False
+    if latest is None or entry.parent == latest.id:
+        return True
+    return entry.id > latest.id and entry.id != latest.parent
+
+
+def ranks(entries: Iterable[Entry]) -> dict[Name, Rank]:
+    """Return a sort key for each checkpoint, given the entries in the order of the log."""
+    found: dict[Name, Rank] = {}
+    parents: dict[Name, Name] = {}
+    highest: dict[str, Rank] = {}
+    for entry in entries:
+        if not isinstance(entry, CheckpointEntry):
+            continue
+        name, top = (entry.namespace, entry.id), highest.get(entry.namespace, ("", 0))
+        own = entry.id, 0
+        rank = found.setdefault(name, own if entry.is_unordered else _above(own, top))
+        highest[entry.namespace] = max(top, rank)
+        if entry.parent is not None:
+            parents[name] = entry.namespace, entry.parent
+    for name in found:
+        line = [name]  # from the checkpoint up to an ancestor whose rank is final
+        while (parent := parents.pop(line[-1], None)) is not None and parent in found:
+            line.append(parent)
+        for index in reversed(range(len(line) - 1)):
+            found[line[index]] = _above(found[line[index]], found[line[index + 1]])
+    return found
+
+
+def _above(rank: Rank, other: Rank) -> Rank:
+    return max(rank, (other[0], other[1] + 1))

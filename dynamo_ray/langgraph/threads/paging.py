@@ -1,0 +1,131 @@
+"""Pure functions that decide what stays in a thread's head, and what gets keys of its own.
+
+`flush` depends only on the head, and every commit applies it first. So all writers that start from
+one head write the same pages, and a writer that is interrupted leaves only pages that the next
+commit adopts. The limits below are therefore part of the stored format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from dynamo_ray.langgraph.layout import ThreadKeys
+from dynamo_ray.langgraph.threads.records import (
+    ROOT,
+    Body,
+    CheckpointEntry,
+    Entry,
+    Head,
+    Large,
+    Paged,
+    WritesEntry,
+    encode_page,
+    has_unordered,
+    size_of,
+    with_bodies,
+)
+
+INLINE_BYTES = 8 * 1024  # a longer body is a large value
+FLUSH_BYTES = 16 * 1024  # older entries leave the head when they exceed this together
+RETAINED_BYTES = 32 * 1024  # the latest checkpoint and its writes stay if they fit in this
+PAGE_BYTES = 256 * 1024
+COMMIT_BYTES = 256 * 1024  # a commit takes no further entry once it has this much
+
+
+class Appended(NamedTuple):
+    head: Head
+    entries: list[Entry]  # the new entries, numbered and with references to their large values
+    values: dict[Large, bytes]  # must be written before the head
+
+
+def append(head: Head, drafts: Iterable[Entry]) -> Appended:
+    """Add as many of `drafts` to the head as fit in one commit, and at least one."""
+    entries: list[Entry] = []
+    values: dict[Large, bytes] = {}
+
+    def place(body: Body) -> Body:
+        if isinstance(body, Large) or len(body) <= INLINE_BYTES:
+            return body
+        large = Large(head.epoch, head.value_count + len(values), len(body))
+        values[large] = body
+        return large
+
+    size = 0
+    for draft in drafts:
+        entry = with_bodies(draft, place)._replace(number=head.entry_count + len(entries) + 1)
+        entries.append(
+            entry._replace(epoch=head.epoch) if isinstance(entry, WritesEntry) else entry
+        )
+        size += size_of(entry)
+        if size >= COMMIT_BYTES:
+            break
+    grown = head._replace(
+        entries=(*head.entries, *entries),
+        entry_count=head.entry_count + len(entries),
+        value_count=head.value_count + len(values),
+        is_unordered=head.is_unordered or has_unordered(entries),
+    )
+    return Appended(grown, entries, values)
+
+
+def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
+    """Move older entries to pages if that is due. Return the new head, and the pages by key."""
+    retained = _retained(head.entries)
+    numbers = {entry.number for entry in retained}
+    leaving = [entry for entry in head.entries if entry.number not in numbers]
+    if size_of(leaving) <= FLUSH_BYTES:
+        return head, {}
+    by_namespace: dict[str, list[Entry]] = {}
+    for entry in leaving:
+        by_namespace.setdefault(entry.namespace, []).append(entry)
+    pages, root, nested = {}, head.root_pages, head.nested_pages
+    for namespace, entries in by_namespace.items():
+        for page in _cut(entries):
+            ids = [entry.id for entry in page]
+            own = Paged(1, max(ids), page[-1].number)
+            if namespace == ROOT:
+                so_far = root = root.plus(own)
+            else:
+                so_far = nested = nested.plus(own)
+            key = keys.page(head.page_area, namespace, own.highest_number, ids, so_far)
+            pages[key] = encode_page(page)
+    flushed = head._replace(
+        entries=retained, flush_count=head.flush_count + 1, root_pages=root, nested_pages=nested
+    )
+    return flushed, pages
+
+
+def rebuild(
+    head: Head, area: str, entries: Sequence[Entry], keys: ThreadKeys
+) -> tuple[Head, dict[bytes, bytes]]:
+    """Return a head that holds exactly `entries`, and its pages, which lie in a new area."""
+    unpaged = head._replace(
+        page_area=area,
+        entries=tuple(entries),
+        flush_count=0,
+        root_pages=Paged(),
+        nested_pages=Paged(),
+    )
+    return flush(unpaged, keys)
+
+
+def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
+    """Return the latest root checkpoint with its writes, so that one get reads a thread."""
+    root = [entry for entry in entries if entry.namespace == ROOT]
+    ids = [entry.id for entry in root if isinstance(entry, CheckpointEntry)]
+    latest = tuple(entry for entry in root if ids and entry.id == ids[-1])
+    return latest if size_of(latest) <= RETAINED_BYTES else ()
+
+
+def _cut(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
+    page: list[Entry] = []
+    size = 0
+    for entry in entries:
+        page.append(entry)
+        size += size_of(entry)
+        if size >= PAGE_BYTES:
+            yield page
+            page, size = [], 0
+    if page:
+        yield page

@@ -1,0 +1,138 @@
+"""Operations that replace a thread's contents: deleting, pruning and copying.
+
+Each takes effect with one commit, which also records that there is garbage. So an interrupted
+operation has either happened or not, and the thread's next run finishes the sweep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from dynamo_ray.langgraph.admission import position_of
+from dynamo_ray.langgraph.errors import ThreadConflictError
+from dynamo_ray.langgraph.threads import paging
+from dynamo_ray.langgraph.threads.records import Entry, Head, large_values
+from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
+from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, random_name
+
+# Takes a snapshot and all its entries; returns the entries to keep.
+Selection = Callable[[Snapshot, list[Entry]], Awaitable[list[Entry]]]
+
+
+async def delete(thread: Thread) -> None:
+    """Delete a thread. Runs that have read it are refused from then on."""
+    state, attempts = await thread.read(), Attempts(thread)
+    area = state.head.value_area
+    while state.version and state.head.value_area == area:
+        await attempts.next()
+        state = await thread.commit(state, lambda head: _emptied(thread, head))
+    await thread.finish_removal()
+
+
+async def prune(thread: Thread, select: Selection) -> None:
+    """Remove the entries that `select` does not return.
+
+    A live run is not disturbed: if it commits meanwhile, the prune starts again.
+    """
+    rewrite = Rewrite(thread)
+
+    async def attempt(state: State) -> None:
+        snapshot = thread.snapshot(state.head)
+        entries = await snapshot.all_entries()
+        kept = await select(snapshot, entries)
+        if kept == entries:
+            return
+        area = rewrite.new_area()
+        blank = state.head if kept else _emptied(thread, state.head)
+        head, pages = paging.rebuild(blank, area, kept, thread.keys)
+        if pages:
+            state = await rewrite.stage(state, head, pages)
+        await rewrite.switch(state, head)
+
+    await rewrite.perform(attempt)
+
+
+async def copy(source: Thread, target: Thread) -> None:
+    """Copy a thread, with its history, to an empty one."""
+    rewrite = Rewrite(target)
+
+    async def attempt(state: State) -> None:
+        if state.head.value_area in rewrite.areas:  # an earlier attempt has succeeded after all
+            return
+        snapshot = source.snapshot((await source.read()).head)
+        entries = await snapshot.all_entries()
+        if not entries:
+            return
+        if not state.head.is_empty:
+            raise ThreadConflictError(
+                target.id, "already has checkpoints; copy to a new thread, or delete this one first"
+            )
+        area = rewrite.new_area()
+        blank = Head(
+            target.id,
+            area,
+            area,
+            target.ttl_s,
+            turn=state.head.turn,
+            epoch=snapshot.head.epoch + 1,  # so that the large values can keep their names
+            has_large_values=snapshot.head.has_large_values,
+            entry_count=snapshot.head.entry_count,
+            is_unordered=snapshot.head.is_unordered,
+        )
+        head, pages = paging.rebuild(blank, area, entries, target.keys)
+        state = await rewrite.stage(state, head, pages)
+        for large in sorted({one for entry in entries for one in large_values(entry)}):
+            await snapshot.load([large])
+            await target.store(target.keys.split(area, large, snapshot.bytes_of(large)), head)
+        await rewrite.switch(state, head)
+
+    await rewrite.perform(attempt)
+
+
+class Rewrite:
+    """The attempts to give a thread a new head whose pages lie in a new area."""
+
+    def __init__(self, thread: Thread) -> None:
+        self._thread = thread
+        self.areas: set[str] = set()
+
+    def new_area(self) -> str:
+        area = random_name()
+        self.areas.add(area)
+        return area
+
+    async def perform(self, attempt: Callable[[State], Awaitable[None]]) -> None:
+        """Repeat `attempt` until no other writer interferes, and then delete the garbage."""
+        try:
+            await self._thread.reading(attempt)
+        except ThreadConflictError:
+            await self._clean_up()
+            raise
+        await self._clean_up()
+
+    async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
+        """Announce the area of `head`, which keeps sweeps away from it, and write its pages."""
+        staged = await self._thread.commit(
+            state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
+        )
+        is_unchanged = position_of(staged.head) == position_of(state.head)
+        if staged.head.staging_area != head.page_area or not is_unchanged:
+            raise StaleSnapshotError
+        await self._thread.store(pages, head)
+        return staged
+
+    async def switch(self, state: State, head: Head) -> None:
+        """Make `head` the thread's head, provided that nobody has committed since `state`."""
+        switched = head._replace(staging_area="", has_garbage=True)
+        if (await self._thread.commit(state, lambda _: switched)).head.page_area != head.page_area:
+            raise StaleSnapshotError
+
+    async def _clean_up(self) -> None:
+        state = await self._thread.read()
+        if state.head.staging_area in self.areas:
+            await self._thread.commit(state, lambda head: head._replace(staging_area=""))
+        await self._thread.finish_removal()
+
+
+def _emptied(thread: Thread, head: Head) -> Head:
+    return thread.empty_head()._replace(turn=head.turn, has_garbage=True)

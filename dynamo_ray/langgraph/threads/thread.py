@@ -1,0 +1,214 @@
+"""The keys of one thread in the cluster: committing a new head, expiry, and removing garbage."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.langgraph.connection import Backoff, Connection
+from dynamo_ray.langgraph.errors import ThreadBusyError
+from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
+from dynamo_ray.langgraph.threads import garbage, paging
+from dynamo_ray.langgraph.threads.records import Head, Large, decode_head, encode_head
+from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
+from dynamo_ray.process import runtime
+
+T = TypeVar("T")
+
+# Pages and large values must outlive the head. As multiples of the thread's lifetime, they live for
+# DATA_LIFETIME, and a commit renews them if RENEWAL_INTERVAL has passed. The rest is a margin.
+DATA_LIFETIME, RENEWAL_INTERVAL = 2.0, 0.5
+# A run that was paused may write pieces after its epoch has ended, so several later runs look.
+WATCHED_EPOCHS = 4
+LISTED_THREADS = 100
+
+
+class State(NamedTuple):
+    """A head with the version of its key. A thread without a key has an empty head at version 0."""
+
+    head: Head
+    version: int
+
+
+def random_name() -> str:
+    return runtime.random_bytes(10).hex()
+
+
+class Thread:
+    """Reads and commits the keys of a LangGraph thread. A new thread gets the lifetime `ttl_s`."""
+
+    def __init__(
+        self, connection: Connection, prefix: str, thread_id: str, ttl_s: float | None
+    ) -> None:
+        self.connection, self.id, self.ttl_s = connection, thread_id, ttl_s
+        self.keys = ThreadKeys(prefix, thread_id)
+        self._renewed = "", 0.0  # a value area, and until when its keys need no renewal
+
+    def is_same(self, other: Thread) -> bool:
+        return self.connection is other.connection and self.keys.head == other.keys.head
+
+    def empty_head(self) -> Head:
+        return Head(self.id, random_name(), random_name(), self.ttl_s)
+
+    async def read(self) -> State:
+        found = await self.connection.get(self.keys.head)
+        head = self.empty_head() if found.value is None else decode_head(found.value)
+        return State(head, found.version)
+
+    def snapshot(self, head: Head, namespace: str | None = None) -> Snapshot:
+        return Snapshot(self.connection, self.keys, head, namespace)
+
+    async def reading(self, work: Callable[[State], Awaitable[T]]) -> T:
+        """Call `work` with the current state, and again if the thread is pruned meanwhile."""
+        attempts = Attempts(self)
+        while True:
+            await attempts.next()
+            with suppress(StaleSnapshotError):
+                return await work(await self.read())
+
+    async def commit(
+        self,
+        state: State,
+        change: Callable[[Head], Head],
+        values: Mapping[Large, bytes] | None = None,
+    ) -> State:
+        """Replace the head with `change(head)` if it is unchanged, after writing `values`.
+
+        Returns the thread's state afterwards. The caller must look at it to learn whether the
+        change was made, because a repeated request can conflict with its own first attempt.
+        """
+        flushed, items = paging.flush(state.head, self.keys)
+        head = change(flushed)
+        if head.page_area != flushed.page_area:
+            items = {}
+        for large, value in (values or {}).items():
+            items |= self.keys.split(head.value_area, large, value)
+        if head.value_area == flushed.value_area:
+            await self._renew_data(state.head)
+        await self.store(items, head)
+        version = await self.connection.put_if(
+            self.keys.head, encode_head(head), state.version, head.ttl_s
+        )
+        if version is not None:
+            return State(head, version)
+        return await self.sweep() if items else await self.read()
+
+    async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
+        """Write pages or pieces that `head` is going to reference."""
+        await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
+
+    async def turn_holder(self) -> str:
+        """Return the token of the turn whose lease is in force, or "" if there is none."""
+        return ((await self.connection.get(self.keys.turn)).value or b"").decode()
+
+    async def sweep(self) -> State:
+        """Delete all garbage of the thread. Return the state by which it was judged."""
+        listed = await self.connection.keys(self.keys.data)
+
+        async def delete(state: State) -> State:
+            head = state.head
+            has_values = listed and head.has_large_values
+            entries = await self.snapshot(head).all_entries() if has_values else []
+            await self.connection.delete_many(
+                garbage.unreferenced_keys(listed, head, entries, self.keys)
+            )
+            return state
+
+        return await self.reading(delete)
+
+    async def finish_removal(self) -> State:
+        """Sweep, and record that. If another writer interferes, the next run does it again."""
+        state = await self.sweep()
+        if await self.delete_if_vacant(state):
+            return State(self.empty_head(), 0)
+        if state.head.has_garbage and not state.head.staging_area:
+            return await self.commit(state, lambda head: head._replace(has_garbage=False))
+        return state
+
+    async def delete_if_vacant(self, state: State) -> bool:
+        """Delete the head of a swept thread if it holds nothing and nobody is using it."""
+        head = state.head
+        if not state.version or not head.is_empty or head.writer or head.staging_area:
+            return False
+        if head.turn and await self.turn_holder():
+            return False
+        return await self.connection.delete_if(self.keys.head, state.version)
+
+    async def clean_up(self, state: State) -> State:
+        """Delete what interrupted writers have left. Sends no request if there can be nothing."""
+        if state.head.has_garbage:
+            return await self.finish_removal()
+        head = state.head
+        if head.ended:
+            first = self.keys.value(head.value_area, *head.ended[0])
+            pieces = await self.connection.keys(self.keys.values(head.value_area), after=first)
+            await self.connection.delete_many(garbage.abandoned_pieces(pieces, head))
+        if len(head.ended) >= 2 * WATCHED_EPOCHS:
+            return await self.commit(
+                state, lambda head: head._replace(ended=head.ended[-WATCHED_EPOCHS:])
+            )
+        return state
+
+    async def _renew_data(self, head: Head) -> None:
+        """Make sure that the thread's pages and large values outlive a head that is written now."""
+        if head.ttl_s is None or not (head.flush_count or head.has_large_values):
+            return
+        now = runtime.monotonic()
+        if self._renewed[0] == head.value_area and now < self._renewed[1]:
+            return
+        marker = self.keys.renewal(head.value_area)
+        left_s = (await self.connection.get(marker)).left_s
+        if not left_s:
+            listed = await self.connection.keys(self.keys.data)
+            others = [key for key in listed if key != marker]
+            await self.connection.renew_many(others, DATA_LIFETIME * head.ttl_s)
+            left_s = RENEWAL_INTERVAL * head.ttl_s
+            await self.connection.put_many({marker: b""}, left_s)
+        self._renewed = head.value_area, now + left_s
+
+
+class Threads:
+    """All threads under one prefix."""
+
+    def __init__(self, connection: Connection, prefix: str, ttl_s: float | None) -> None:
+        self._connection, self._prefix, self._ttl_s = connection, prefix, ttl_s
+
+    def named(self, thread_id: Any) -> Thread:
+        if thread_id is None:
+            raise BadRequestError("the thread is not named; pass a thread_id")
+        if isinstance(thread_id, Mapping):
+            raise BadRequestError("a thread id cannot be a dict; pass the config's thread_id")
+        return Thread(self._connection, self._prefix, str(thread_id), self._ttl_s)
+
+    async def after(self, last: Thread | None) -> list[Thread]:
+        """Return the next threads in the order of their keys; none only at the end."""
+        after = None if last is None else last.keys.head
+        while keys := await self._connection.keys(
+            heads_prefix(self._prefix), after, LISTED_THREADS
+        ):
+            found = await self._connection.get_many(keys, lambda _: paging.FLUSH_BYTES)
+            heads = [decode_head(found[key].value or b"") for key in keys if key in found]
+            if heads:
+                return [self.named(head.thread_id) for head in heads]
+            after = keys[-1]
+        return []
+
+
+class Attempts:
+    """A bound on a loop that repeats for as long as other writers change the thread."""
+
+    WITHOUT_PAUSE = 3
+
+    def __init__(self, thread: Thread) -> None:
+        self._thread_id = thread.id
+        self._backoff = Backoff(thread.connection)
+        self._count = 0
+
+    async def next(self) -> None:
+        self._count += 1
+        if self._count > self.WITHOUT_PAUSE and not await self._backoff.pause():
+            raise ThreadBusyError(
+                self._thread_id, "is being changed without a pause; try again when it is idle"
+            )

@@ -1,0 +1,168 @@
+"""Collects the status of all members repeatedly, over persistent connections.
+
+Each poll has a deadline, and each member has at most one request in flight. A member that misses
+the deadline is reported as "silent", or as "down" if its port accepts no connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from dataclasses import replace
+from typing import Any
+
+from dynamo_ray.admin.status import REQUEST_S, is_listening, members_in, silent_status, status_from
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
+from dynamo_ray.monitor.samples import Owners, Reading
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.errors import CallError, WireError
+from dynamo_ray.wire.handshake_protocol import connect
+from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.options import Options
+
+TIMEOUT_S = 0.8
+StatusReply = dict[str, Any] | None
+
+
+class Collector:
+    """Polls the status of all members of a cluster. Must be used on the session's event loop."""
+
+    def __init__(self, session: Session, credentials: Credentials) -> None:
+        self._session = session
+        self._credentials = credentials
+        self._options = replace(session.options, connect_s=REQUEST_S)
+        self._connections: dict[str, _MemberConnection] = {}
+        self._placement: Placement | None = None
+        self._owners: Owners = ()
+        self._turn = 0
+        self._at = 0.0
+
+    async def poll(self, within_s: float = TIMEOUT_S) -> Reading:
+        """Request every member's status, and return the replies that arrive within `within_s`.
+
+        Raises CharterError if the cluster's charter was written by a newer release.
+        """
+        began = time.perf_counter()
+        self._at = max(time.time(), self._at + 0.001)
+        placement = self._current_placement()
+        members = self._connect_to(members_in(placement.view))
+        if members:
+            queries = [member.query() for member in members.values()]
+            self._query_view([*members.values()])
+            await asyncio.wait(queries, timeout=within_s)
+        answers = {name: member.answer() for name, member in members.items()}
+        status, metrics = status_from(placement, answers)
+        took_s = time.perf_counter() - began
+        return Reading(self._at, took_s, status, self._owners, metrics)
+
+    def close(self) -> None:
+        for member in self._connections.values():
+            member.close()
+        self._connections.clear()
+
+    def _current_placement(self) -> Placement:
+        before = self._placement
+        placement = before.learn(self._session.view) if before else self._session.placement()
+        if before is None or placement.ring is not before.ring:
+            names = {member.node: member.name for member in placement.ring.members}
+            self._owners = tuple(
+                tuple(names[node] for node in placement.ring.owners(partition))
+                for partition in range(placement.ring.partitions)
+            )
+        self._placement = placement
+        return placement
+
+    def _connect_to(self, records: list[MemberRecord]) -> dict[str, _MemberConnection]:
+        before, self._connections = self._connections, {}
+        for record in records:
+            member = before.get(record.name)
+            if member is None or member.address != (record.host, record.port):
+                member = _MemberConnection(record, self._credentials, self._options)
+            self._connections[record.name] = member
+        for name, member in before.items():
+            if self._connections.get(name) is not member:
+                member.close()
+        return self._connections
+
+    def _query_view(self, members: list[_MemberConnection]) -> None:
+        # Each poll fetches a view, so that joining and leaving members are noticed quickly.
+        # Rotate through the members, because any one of them may be cut off from the others.
+        self._turn += 1
+        connection = members[self._turn % len(members)].connection
+        if connection is not None:
+            connection.call(VIEW, (), self._on_view, lambda failure: None, REQUEST_S)
+
+    def _on_view(self, kind: int, fields: list[Any]) -> None:
+        if kind == VIEWED:
+            self._session.learn(fields)
+
+
+class _MemberConnection:
+    def __init__(self, record: MemberRecord, credentials: Credentials, options: Options) -> None:
+        self.address = record.host, record.port
+        self.connection: Connection | None = None
+        self._record = record
+        self._credentials = credentials
+        self._options = options
+        self._querying: asyncio.Task[StatusReply] | None = None
+        self._is_listening = True  # whether the member's port is believed to accept connections
+        self._hangs = False
+
+    def query(self) -> asyncio.Task[StatusReply]:
+        if self._querying is None or self._querying.done():
+            self._querying = asyncio.get_running_loop().create_task(self._query())
+        return self._querying
+
+    def answer(self) -> StatusReply:
+        if self._querying is not None and self._querying.done():
+            return self._querying.result()
+        return silent_status(self._record) if self._is_listening else None
+
+    def close(self) -> None:
+        if self._querying is not None:
+            self._querying.cancel()
+        self._disconnect()
+
+    async def _query(self) -> StatusReply:
+        answer = await self._request()
+        if answer is None and await self._reach():  # the member may have restarted
+            answer = await self._request()
+        return answer or (silent_status(self._record) if self._is_listening else None)
+
+    async def _request(self) -> StatusReply:
+        connection = self.connection
+        if connection is None:
+            return None
+        try:
+            kind, fields = await connection.request(STATUS, (STATUS_SUMMARY,), REQUEST_S)
+            if kind == STATUSED:
+                return dict(json.loads(fields[0]))
+        except (CallError, ValueError, TypeError, IndexError):
+            pass
+        # A hung process keeps its connections open, so a closed one means that the process exited.
+        self._is_listening = connection.connected
+        self._disconnect()  # the process or the network hangs, so reconnect next time
+        return None
+
+    async def _reach(self) -> bool:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            self.connection = await connect(*self.address, self._credentials, options=self._options)
+        except WireError:
+            is_late = loop.time() - began > 0.9 * REQUEST_S
+            # Once its backlog is full, a hung process neither accepts nor refuses connections.
+            self._hangs = is_late and (self._hangs or await is_listening(self._record))
+            self._is_listening = self._hangs
+            return False
+        self._is_listening, self._hangs = True, False
+        return True
+
+    def _disconnect(self) -> None:
+        connection, self.connection = self.connection, None
+        if connection is not None:
+            connection.close()

@@ -1,0 +1,181 @@
+"""Describes the outages and repairs in progress, with the work left and an estimated duration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.monitor.events import AWAY, states_in
+from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize, size
+from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.samples import CLUSTER
+
+RATE_WINDOW_S = 20.0
+# Minimum observation time for an estimate.
+MIN_WINDOW_S = 3.0
+# Hints for a member that was merely slow are delivered within this time, and are not reported.
+LATE_S = 4.5
+DOUBTED = "dynamo_doubted_partitions"
+WITHOUT_VOTES = "dynamo_exact_partitions_without_votes"
+Numbers = Sequence[float | None]
+
+
+class Heal(NamedTuple):
+    """The texts that the monitoring page shows for one ongoing outage or repair."""
+
+    what: str
+    much: str  # its extent, such as "12 partitions left"
+    takes: str  # how long it will last
+    more: str
+    share: float | None = None  # the fraction that is done, if known
+
+
+class Estimate(NamedTuple):
+    share: float
+    left_s: float | None
+
+    @property
+    def text(self) -> str:
+        if self.left_s is None:
+            return "nobody knows yet for how long"
+        return f"about {duration(max(1.0, self.left_s))} to go"
+
+
+def healing(history: History) -> list[Heal]:
+    if history.latest is None:
+        return []
+    return [
+        *_outages(history),
+        *_shortages(history.latest.status.nodes),
+        *_hints(history),
+        *_copying(history, "what it may lack", DOUBTED, lambda node: node.doubted),
+        *_copying(history, "votes on exact keys", WITHOUT_VOTES, _without_votes),
+        *_moves(history),
+    ]
+
+
+def compared(history: History) -> str:
+    """Return a phrase for display that says when anti-entropy last compared all copies."""
+    if history.latest is None:
+        return ""
+    ages = [node.repair.get("round_s") for node in history.latest.status.nodes if node.owned]
+    known = [age for age in ages if age is not None]
+    if not ages:
+        return ""
+    if len(known) < len(ages):
+        return "not yet since the start"
+    return f"all within the last {duration(max(known))}"
+
+
+def estimate_of(times: Sequence[float], work_left: Numbers) -> Estimate:
+    """Return the fraction of a repair that is done, and an estimate of the seconds that remain.
+
+    `work_left[i]` is the amount of work that remained at `times[i]`.
+    """
+    known = [(at, left) for at, left in zip(times, work_left, strict=True) if left is not None]
+    for place in range(len(known) - 1, -1, -1):
+        if not known[place][1]:  # an earlier repair ended here
+            known = known[place + 1 :]
+            break
+    if not known:
+        return Estimate(1.0, 0.0)
+    top = max(range(len(known)), key=lambda place: (known[place][1], place))
+    now, left = known[-1]
+    share = 1 - left / known[top][1]
+    recent = [one for one in known[top:] if one[0] >= now - RATE_WINDOW_S]
+    began, most = recent[0]
+    if now - began < MIN_WINDOW_S or left >= most:
+        return Estimate(share, None)
+    return Estimate(share, left * (now - began) / (most - left))
+
+
+def hints_by_owner(history: History) -> dict[str, int]:
+    """Return {owner: number of hints that other nodes hold for it}."""
+    kept: dict[str, int] = {}
+    for node in history.now.status.nodes:
+        for owner, count in node.hints.items():
+            kept[owner] = kept.get(owner, 0) + count
+    states, since = states_in(history), history.now.at - LATE_S
+    return {
+        owner: count
+        for owner, count in kept.items()
+        if states.get(owner) in AWAY or all(history.gauge("dynamo_hints", since, owner=owner))
+    }
+
+
+def _outages(history: History) -> Iterator[Heal]:
+    for name, state in states_in(history).items():
+        if state not in AWAY:
+            continue
+        runs = history.runs[name]
+        since = next((run.at for run in reversed(runs) if run.state not in AWAY), None)
+        left = [run.at for run in runs if run.state in AWAY and run.at > (since or 0.0)]
+        keys = [*filter(None, history.gauge("dynamo_keys", member=name))]
+        away = f"for {duration(max(1.0, history.now.at - left[0]))}"
+        if state == "silent":
+            pid = next((run.pid for run in reversed(runs) if run.pid), 0)
+            more = f"or kill it (pid {pid}): Ray starts it again" if pid else ""
+            yield Heal(f"{name} hangs", away, "until its process goes on", more)
+        else:
+            more = f"it has {pluralize(int(keys[-1]), 'key')} to read back" if keys else ""
+            yield Heal(f"{name} is away", away, "until it is started again", more)
+
+
+def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
+    if full := [node.name for node in nodes if node.state == "full"]:
+        until = "until keys are deleted, or more memory is allowed"
+        yield Heal(f"Memory of {join_names(full, 4)}", "full", until, "")
+    if read_only := [node for node in nodes if node.state == "read-only"]:
+        what = f"Disk of {join_names([node.name for node in read_only], 4)}"
+        # `missing` is 0 if the disk is failing rather than full, or if the amount is unknown.
+        missing = max(node.disk.get("missing", 0) for node in read_only)
+        much = f"{size(missing)} to free" if missing else "to be checked"
+        yield Heal(what, much, "then new data is taken again", "")
+
+
+def _hints(history: History) -> Iterator[Heal]:
+    nodes, states = history.now.status.nodes, states_in(history)
+    kept = hints_by_owner(history)
+    for owner in natural_sort(kept):
+        keepers = [node.name for node in nodes if owner in node.hints]
+        more = f"kept by {join_names(keepers, 4)}"
+        if states.get(owner) in AWAY:
+            until = f"until {owner} is back"
+            yield Heal(f"Writes for {owner}", f"{kept[owner]:,}", until, more)
+            continue
+        pace = _estimate(history, "dynamo_hints", owner=owner)
+        much, more = f"{kept[owner]:,} left", f"{more}, on their way home"
+        yield Heal(f"Writes for {owner}", much, pace.text, more, pace.share)
+
+
+def _copying(
+    history: History, what: str, family: str, count: Callable[[NodeStatus], int]
+) -> Iterator[Heal]:
+    for node in history.now.status.nodes:
+        if partitions := count(node):
+            pace = _estimate(history, family, member=node.name)
+            yield Heal(
+                f"{node.name} copies {what}",
+                f"{pluralize(partitions, 'partition')} left",
+                pace.text,
+                "from their other owners",
+                pace.share,
+            )
+
+
+def _without_votes(node: NodeStatus) -> int:
+    return int(node.exact.get("without_votes", 0))
+
+
+def _moves(history: History) -> Iterator[Heal]:
+    givers = [node for node in history.now.status.nodes if node.handover.get("left")]
+    if givers:
+        left = sum(node.handover["left"] for node in givers)
+        pace = _estimate(history, "dynamo_moves_left")
+        more = f"from {join_names([node.name for node in givers], 4)}"
+        yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
+
+
+def _estimate(history: History, family: str, member: str = CLUSTER, **labels: str) -> Estimate:
+    return estimate_of(history.times(), history.gauge(family, 0.0, member, **labels))

@@ -1,0 +1,213 @@
+"""Summarises a cluster's health in one sentence: what is wrong, and whether requests succeed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.monitor.events import AWAY, states_in
+from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
+from dynamo_ray.monitor.healing import hints_by_owner
+from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.samples import Reading
+
+RECENT_S = 10.0
+MINUTE_S = 60.0
+OPERATIONS, NODE_REQUESTS = "dynamo_operations_total", "dynamo_node_request_seconds"
+SERVING = ("mint", "merge", "fetch", "operate")  # node requests made on behalf of clients
+# Outcomes that count as failures. Refusals are retried, and invalid requests are client errors.
+FAILED = ("failed", "unknown")
+BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_total"
+# Report CPU starvation if members wait for a CPU for more than this fraction of the time.
+STARVED_SHARE = 1 / 3
+# Failure rates up to this fraction do not affect the verdict.
+FEW_FAILURES = 0.01
+STATE_PHRASES = {
+    "down": ("is down", "are down"),
+    "recovering": ("reads its data back", "read their data back"),
+    "silent": ("hangs", "hang"),
+    "back": ("comes back", "come back"),
+    "suspected": ("is not heard by all others", "are not heard by all others"),
+    "read-only": ("has no room on its disk", "have no room on their disks"),
+    "full": ("has no memory left", "have no memory left"),
+}
+
+
+class ClusterHealth(NamedTuple):
+    level: str  # good, heals (repairing), warn (degraded), bad (requests fail), away (unreachable)
+    sentence: str
+    more: str = ""
+
+
+def copies_up(history: History) -> dict[int, int]:
+    """Return {n: number of partitions that currently have n owners up}."""
+    reading = history.latest
+    if reading is None:
+        return {}
+    states = states_in(history)
+    late = {name for name, state in reading.states.items() if "up" == states[name] != state}
+    if not late:
+        return history.copies_up[-1][1]
+    up = late | {node.name for node in reading.status.nodes if node.answers_reads}
+    return Counter(len(up.intersection(owners)) for owners in reading.owners)
+
+
+class Outcomes(NamedTuple):
+    ended: int
+    failed: int
+
+
+def outcomes(history: History, since: float) -> Outcomes:
+    failed = sum(history.total(OPERATIONS, since, outcome=outcome) for outcome in FAILED)
+    return Outcomes(round(history.total(OPERATIONS, since)), round(failed))
+
+
+def verdict(history: History) -> ClusterHealth:
+    reading = history.latest
+    if reading is None:
+        return ClusterHealth("away", "The members have not been asked yet.")
+    states = states_in(history)
+    if all(state in AWAY for state in states.values()):
+        return ClusterHealth(
+            "away", "No member answers: the cluster was stopped, or cannot be reached from here."
+        )
+    recent = outcomes(history, reading.at - RECENT_S)
+    wrong, refused = ", ".join(_problems(history, states)), _refused(history, states)
+    if not refused and recent.failed > FEW_FAILURES * recent.ended:
+        refused = f"{100 * recent.failed / recent.ended:.0f} % of all requests fail"
+    heals = "" if wrong else _repair_phrase(history, reading.status)
+    level = "bad" if refused else "warn" if wrong else "heals" if heals else "good"
+    what, goes_on = wrong or heals, refused or "reads and writes go on"
+    if level == "good":
+        what = "all is well"
+        if _is_idle(history, reading.at - RECENT_S):
+            goes_on = "nobody reads or writes just now"
+    sentence = "; ".join(filter(None, [what, goes_on]))
+    if sentence.split()[0].rstrip(",") not in states:  # do not capitalise a member's name
+        sentence = sentence[0].upper() + sentence[1:]
+    return ClusterHealth(level, f"{sentence}.", " ".join(_details(history, reading)))
+
+
+def _is_idle(history: History, since: float) -> bool:
+    # Check the nodes' counters too, because coordinators embedded in clients report no metrics.
+    is_counted = {0.0} == {*history.rate(OPERATIONS, since)} - {None}
+    return is_counted and not any(
+        history.total(NODE_REQUESTS, since, kind=kind) for kind in SERVING
+    )
+
+
+def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
+    states, redis = dict(states), history.now.status.redis
+    for name, runs in history.runs.items():  # after an outage, a member stays suspected for a while
+        back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
+        if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
+            states[name] = "back"
+    for state, (one, many) in STATE_PHRASES.items():
+        if names := [name for name, its in states.items() if its == state]:
+            yield f"{join_names(names)} {one if len(names) == 1 else many}"
+    if redis.problems:
+        yield "the Redis port has a problem" if redis.urls else "Redis clients cannot connect"
+    if names := [node.name for node in _low_on_memory(history.now.status) if node.state != "full"]:
+        yield f"{join_names(names)} {'has' if len(names) == 1 else 'have'} little memory left"
+
+
+def _low_on_memory(status: Status) -> list[NodeStatus]:
+    return [node for node in status.nodes if node.memory.get("is_nearly_full")]
+
+
+def _memory_advice(status: Status) -> Iterator[str]:
+    low = _low_on_memory(status)
+    left_s = [node.memory["lasts_s"] for node in low if node.memory.get("lasts_s") is not None]
+    if left_s and min(left_s) > 0:
+        yield f"At this growth, the memory lasts {duration(min(left_s))}."
+    if low:
+        yield "A full node refuses new data and evicts nothing: delete keys, or add nodes."
+
+
+def _refused(history: History, states: Mapping[str, str]) -> str:
+    status = history.now.status
+    if _no_coordinator_up(history, states):
+        return "nothing can be read or written without a coordinator"
+    reachable = [node for node in status.nodes if states[node.name] not in AWAY]
+    with_room = [node for node in reachable if node.state not in ("read-only", "full")]
+    if len(reachable) < status.w:
+        return "writes fail, and reads may fail or miss writes"
+    lacking, without_majority = (
+        sum(partitions for up, partitions in copies_up(history).items() if up < least)
+        for least in (status.r, status.n // 2 + 1)
+    )
+    if not any(node.exact.get("keys") for node in reachable):
+        without_majority = 0  # there are no exact keys
+    worse = []
+    if lacking:
+        worse.append(f"in {_of(lacking, status)} reads may fail or miss writes")
+    if without_majority == lacking:
+        worse = [f"{problem}, and exact keys are refused" for problem in worse]
+    elif without_majority:
+        worse.append(f"exact keys are refused in {_of(without_majority, status)}")
+    going = "deletes" if lacking else "reads and deletes"
+    if len(with_room) < status.w:
+        return ", ".join([f"new data is refused, {going} go on", *worse])
+    going = "writes" if lacking else "reads and writes"
+    return f"{going} go on, but {', '.join(worse)}" if worse else ""
+
+
+def _no_coordinator_up(history: History, states: Mapping[str, str]) -> bool:
+    return all(states[one["name"]] in AWAY for one in history.now.status.coordinators)
+
+
+def _repair_phrase(history: History, status: Status) -> str:
+    if owners := natural_sort(hints_by_owner(history)):
+        verb = "gets what it" if len(owners) == 1 else "get what they"
+        return f"{join_names(owners)} {verb} missed"
+    if lacking := [node.name for node in status.nodes if node.doubted]:
+        verb = "copies what it" if len(lacking) == 1 else "copy what they"
+        return f"{join_names(lacking)} {verb} may lack"
+    if any(node.handover.get("left") for node in status.nodes):
+        return "partitions move to their new owners"
+    return ""
+
+
+def starved_share(history: History, member: str, since: float) -> float | None:
+    known = [one for one in history.rate(STARVED, since, member=member) if one is not None]
+    return sum(known) / len(known) if known else None
+
+
+def _details(history: History, reading: Reading) -> Iterator[str]:
+    status = reading.status
+    yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
+    if waiting := status.following.waiting:
+        yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
+    yield from _memory_advice(status)
+    yield from (f"{problem}." for problem in status.placement_problems)
+    copies = copies_up(history)
+    lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]
+    if lacking and len(copies) == 1:
+        yield f"All {status.partitions:,} partitions have {min(copies)} of {status.n} copies up."
+    elif lacking:
+        yield f"Of {status.partitions:,} partitions {join_names(lacking)} of {status.n} copies up."
+    elif not hints_by_owner(history):
+        yield f"Every key has its {pluralize(status.n, 'copy', 'copies')}."
+    minute = outcomes(history, reading.at - MINUTE_S)
+    # The count comes from the coordinators, so it is misleading if all of them are down.
+    if minute.ended and not _no_coordinator_up(history, states_in(history)):
+        failed = f"{minute.failed:,}" if minute.failed else "none"
+        yield f"{pluralize(minute.ended, 'request')} in the last minute, {failed} failed."
+    each = (starved_share(history, name, reading.at - MINUTE_S) for name in reading.states)
+    shares = [share for share in each if share is not None]
+    if shares and median(shares) > STARVED_SHARE:
+        share = f"{100 * min(1.0, median(shares)):.0f} %"
+        yield (
+            f"Members waited for a processor for {share} of the last minute, as other programs used"
+            " it: all is slow."
+        )
+
+
+def _of(partitions: int, status: Status) -> str:
+    if partitions == status.partitions:
+        return "all partitions"
+    return f"{partitions:,} of {status.partitions:,} partitions"

@@ -1,0 +1,329 @@
+"""Builds the "story": the summary of a cluster that the live page and `dynamo-ray top` show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from math import inf, nextafter
+from statistics import median
+from typing import Any, NamedTuple
+
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.monitor.events import AWAY, Event, events_in, runs_in, states_in
+from dynamo_ray.monitor.healing import Heal, compared, healing
+from dynamo_ray.monitor.health import (
+    BUSY,
+    FAILED,
+    MINUTE_S,
+    NODE_REQUESTS,
+    OPERATIONS,
+    RECENT_S,
+    SERVING,
+    ClusterHealth,
+    outcomes,
+    starved_share,
+    verdict,
+)
+from dynamo_ray.monitor.history import History
+
+SCHEMA = "dynamo_ray.story/1"
+READS = ("get", "keys", "exact_get")
+REQUESTS = "dynamo_request_seconds"
+REDIS_COMMANDS = "dynamo_redis_commands_total"
+FSYNCS = "dynamo_fsync_seconds"
+MAX_EVENTS = 200
+# Minimum number of requests for a meaningful p99 or a comparison of members.
+MIN_SAMPLES = 100
+Notes = Sequence[tuple[float, str]]
+# Metric -> the smallest deviation that makes a member an outlier (seconds, or share of a core).
+OUTLIER_MINIMUMS = {"p99_s": 0.005, "fsync_s": 0.02, "busy": 0.3}
+# Members are compared by their p90 over a minute, because higher quantiles are mostly noise.
+OUTLIER_QUANTILE = 0.9
+# Outlier detection needs MIN_PEERS members. An outlier exceeds MIN_RATIO times the median, and is
+# more than MIN_SPREADS median absolute deviations above it.
+MIN_PEERS, MIN_RATIO, MIN_SPREADS = 3, 3.0, 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class MemberRow:
+    """A row of the monitoring table: a member's recent measurements, None where unknown."""
+
+    name: str
+    role: str
+    state: str
+    # Rates and latencies cover the last ten seconds.
+    rate: float | None = None  # keys per second at a coordinator, requests per second at a node
+    p99_s: float | None = None
+    fsync_s: float | None = None
+    busy: float | None = None  # the fraction of the time in which the event loop was working
+    keys: int | None = None
+    bytes: int | None = None
+    memory: float | None = None
+    disk: float | None = None
+    hints: int | None = None
+    zone: str = ""
+    machine: str = ""
+    odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
+    keys_estimated: bool = False
+
+
+class RecentLoad(NamedTuple):
+    """The cluster's recent traffic: rates and latencies over 10 s, and failures over a minute."""
+
+    reads: float | None
+    writes: float | None
+    p50_s: float | None
+    p99_s: float | None
+    ended: int
+    failed: int
+
+
+@dataclass(frozen=True, slots=True)
+class RedisLoad:
+    """The current use of the Redis port. `rate` is in commands per second, over ten seconds."""
+
+    port: int
+    urls: list[str]
+    connections: int
+    rate: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    at: float
+    began_at: float
+    name: str
+    cluster_id: str
+    settings: dict[str, Any]
+    verdict: ClusterHealth
+    now: RecentLoad
+    members: list[MemberRow]
+    events: list[Event]
+    healing: list[Heal]
+    compared: str
+    redis: RedisLoad | None = None  # None if the Redis port is off
+
+
+def story_of(history: History, notes: Notes = ()) -> Story | None:
+    reading = history.latest
+    if reading is None:
+        return None
+    status = reading.status
+    names = ("n", "r", "w", "partitions", "durability", "encrypted")
+    # A change may be older than the history, and its time is that of another machine's clock.
+    done = [(min(at, reading.at), text) for at, text in status.following.done]
+    notes = [*notes, *((at, f"The cluster {text}") for at, text in done if at >= history.began_at)]
+    events = events_in(history) + [Event(at, "note", (), said=note) for at, note in notes]
+    events.sort(key=lambda event: event.at)
+    return Story(
+        at=reading.at,
+        began_at=history.began_at,
+        name=status.name,
+        cluster_id=status.cluster_id,
+        settings={name: getattr(status, name) for name in names},
+        verdict=verdict(history),
+        now=_recent_load(history, reading.at),
+        members=_with_outliers(history, [*_rows(history)]),
+        events=events[-MAX_EVENTS:],
+        healing=healing(history),
+        compared=compared(history),
+        redis=_redis_load(history),
+    )
+
+
+def story_json(
+    history: History, since: float = 0.0, ring: str = "", notes: Notes = ()
+) -> dict[str, Any]:
+    """Return the data for the live monitoring page as a JSON-ready dict.
+
+    Only samples after the time `since` are included. `ring` is the hash of the ring that the page
+    already has; the partitions' owners are included only if the current ring differs.
+    """
+    story, reading = story_of(history, notes), history.latest
+    if story is None or reading is None:
+        return {"schema": SCHEMA, "at": None}
+    found = {
+        "schema": SCHEMA,
+        **asdict(story),
+        "verdict": story.verdict._asdict(),
+        "now": story.now._asdict(),
+        "events": [
+            {**event._asdict(), "level": event.level, "label": event.label, "text": event.text}
+            for event in story.events
+        ],
+        "healing": [heal._asdict() for heal in story.healing],
+        "runs": {name: [run[:2] for run in runs] for name, runs in runs_in(history).items()},
+        "copies_up": [*history.copies_up],
+        "seconds": chart_series(history, since),
+        "ring": f"{hash(reading.owners) & 0xFFFFFFFF:x}",
+    }
+    if found["ring"] != ring:
+        places = {node.name: place for place, node in enumerate(reading.status.nodes)}
+        found["nodes"] = [*places]
+        found["owners"] = [[places[name] for name in owners] for owners in reading.owners]
+    return found
+
+
+def chart_series(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
+    """Return the time series for the live page's charts, with the samples after time `since`."""
+    after = nextafter(since, inf)
+    reads, writes = _reads_and_writes(history, after)
+    failed = _sum(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
+    return {
+        "at": [*history.times(after)],
+        "reads": _rounded(reads),
+        "writes": _rounded(writes),
+        "failed": _rounded(failed),
+        "p50_s": _rounded(history.quantiles(REQUESTS, 0.5, after)),
+        "p99_s": _rounded(history.quantiles(REQUESTS, 0.99, after)),
+    }
+
+
+def _reads_and_writes(
+    history: History, since: float
+) -> tuple[list[float | None], list[float | None]]:
+    everything = history.rate(OPERATIONS, since)
+    reads = _sum(history.rate(OPERATIONS, since, op=op) for op in READS)
+    writes = [
+        None if one is None or its is None else one - its
+        for one, its in zip(everything, reads, strict=True)
+    ]
+    return reads, writes
+
+
+def _recent_load(history: History, at: float) -> RecentLoad:
+    since = at - RECENT_S
+    reads, writes = _reads_and_writes(history, since)
+    took = history.durations(REQUESTS, since)
+    minute = outcomes(history, at - MINUTE_S)
+    return RecentLoad(_mean(reads), _mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
+
+
+def _redis_load(history: History) -> RedisLoad | None:
+    redis = history.now.status.redis
+    if redis.port is None:
+        return None
+    rate = _mean(history.rate(REDIS_COMMANDS, history.now.at - RECENT_S))
+    return RedisLoad(redis.port, redis.urls, redis.connections, rate)
+
+
+def _rows(history: History) -> Iterator[MemberRow]:
+    since = history.now.at - RECENT_S
+    status, debounced = history.now.status, states_in(history)
+    # Prefer the full state text, such as `suspected by 2`, unless the state is only transient.
+    states = {
+        name: state if state.partition(" ")[0] == debounced[name] else debounced[name]
+        for name, state in history.now.states.items()
+    }
+    for node in status.nodes:
+        state = states[node.name]
+        measured = {} if state in AWAY else _measured(history, node.name, "node", since)
+        yield MemberRow(node.name, "node", state, **measured, **_storage_fields(node))
+    for one in status.coordinators:
+        measured = _measured(history, one["name"], "coordinator", since)
+        yield MemberRow(one["name"], "coordinator", states[one["name"]], **measured)
+
+
+def _measured(history: History, member: str, role: str, since: float) -> dict[str, Any]:
+    took = _latencies(history, member, role, since)
+    if role == "coordinator":
+        rates = history.rate(OPERATIONS, since, member=member)
+    else:
+        rates = _sum(
+            history.rate(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING
+        )
+    return {
+        "rate": _mean(rates),
+        "p99_s": took.quantile(0.99) if took.count >= MIN_SAMPLES else None,
+        "fsync_s": history.durations(FSYNCS, since, member=member).quantile(0.99),
+        "busy": _busy(history, member, since),
+    }
+
+
+def _storage_fields(node: NodeStatus) -> dict[str, Any]:
+    place = {"zone": node.zone, "machine": node.machine}
+    if not node.pid:
+        return place
+    memory, disk = node.memory, node.disk
+    return place | {
+        "keys": node.live_keys,
+        "keys_estimated": node.live_keys_estimated,
+        "bytes": node.bytes,
+        "memory": memory["used"] / memory["bound"] if memory.get("bound") else None,
+        "disk": 1 - disk["free"] / disk["total"] if disk.get("total") else None,
+        "hints": sum(node.hints.values()),
+    }
+
+
+def _with_outliers(history: History, rows: Sequence[MemberRow]) -> list[MemberRow]:
+    odd: dict[str, dict[str, float]] = {row.name: {} for row in rows}
+    for role in ("node", "coordinator"):
+        compared = {row.name: _outlier_inputs(history, row) for row in rows if row.role == role}
+        for what, least in OUTLIER_MINIMUMS.items():
+            numbers = {name: its[what] for name, its in compared.items() if what in its}
+            for name, times in outliers(numbers, least).items():
+                odd[name][what] = round(times, 1)
+    return [replace(row, odd=odd[row.name]) for row in rows]
+
+
+def _outlier_inputs(history: History, row: MemberRow) -> dict[str, float]:
+    since = history.now.at - MINUTE_S
+    took = {"p99_s": _latencies(history, row.name, row.role, since)}
+    took["fsync_s"] = history.durations(FSYNCS, since, member=row.name)
+    found = {
+        what: its.quantile(OUTLIER_QUANTILE)
+        for what, its in took.items()
+        if its.count >= MIN_SAMPLES
+    }
+    found["busy"] = _busy(history, row.name, since)
+    return {what: number for what, number in found.items() if number is not None}
+
+
+def _busy(history: History, member: str, since: float) -> float | None:
+    """Return the fraction of time that a member's event loop was working, not idle or preempted."""
+    busy = _mean(history.rate(BUSY, since, member=member))
+    if busy is None:
+        return None
+    return min(1.0, max(0.0, busy - (starved_share(history, member, since) or 0.0)))
+
+
+def _latencies(history: History, member: str, role: str, since: float) -> Histogram:
+    if role == "coordinator":
+        return history.durations(REQUESTS, since, member=member)
+    # Exclude background requests such as repair, which may legitimately take long.
+    each = (history.durations(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING)
+    return sum(each, Histogram())
+
+
+def _mean(numbers: Sequence[float | None]) -> float | None:
+    known = [number for number in numbers if number is not None]
+    return sum(known) / len(known) if known else None
+
+
+def _sum(columns: Iterable[Sequence[float | None]]) -> list[float | None]:
+    return [
+        None if None in numbers else sum(filter(None, numbers))
+        for numbers in zip(*columns, strict=True)
+    ]
+
+
+def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
+    return [None if number is None else float(f"{number:.3g}") for number in numbers]
+
+
+def outliers(values: Mapping[str, float], min_excess: float) -> dict[str, float]:
+    """Return {member: value / median} for the members whose value is far above the median.
+
+    The value must exceed both three times the median and the median plus `min_excess`.
+    """
+    if len(values) < MIN_PEERS:
+        return {}
+    typical = median(values.values())
+    spread = median(abs(number - typical) for number in values.values())
+    bound = typical + max(min_excess, (MIN_RATIO - 1) * typical, MIN_SPREADS * spread)
+    return {
+        name: number / typical if typical else 0.0
+        for name, number in values.items()
+        if number > bound
+    }

@@ -1,0 +1,111 @@
+"""Keeps a forked process from using the state of its parent.
+
+Python's fork hooks are not enough for that, because servers such as uWSGI fork without running
+them. So state is also tied to the process id.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+from dynamo_ray.ray_compat import ray_internals
+
+T = TypeVar("T")
+FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC
+RAY_THREAD = "worker.io"  # every driver and worker of Ray has a thread of this name
+
+_resets: list[Callable[[], object]] = []
+_reset_in = os.getpid()
+_tables: WeakValueDictionary[int, PerProcess[Any]] = WeakValueDictionary()
+_inherited: list[object] = []
+
+
+class PerProcess(dict[int, T]):
+    """Values by process id.
+
+    Those of other processes must be neither used nor freed, because they share their sockets.
+    """
+
+    def __init__(self) -> None:
+        _tables[id(self)] = self
+
+
+def on_fork(reset: Callable[[], object]) -> None:
+    """Call `reset` in each forked process, at the latest in `notice`. It may be called twice."""
+    _resets.append(reset)
+
+
+def notice() -> None:
+    """Call the functions of `on_fork`, if this process was forked without Python's hooks."""
+    if _reset_in != os.getpid():
+        _reset()
+
+
+def may_fork_without_hooks() -> bool:
+    """Return whether this is the process from which uWSGI forks its workers."""
+    worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
+    return worker_id is not None and worker_id() == 0
+
+
+def has_inherited_ray() -> bool:
+    """Return whether this process's connection to Ray was made by one from which it was forked.
+
+    This needs no hook, so it also notices a fork before the import of this module.
+    """
+    worker = ray_internals.connected_worker()
+    return worker is not None and _is_inherited(worker, os.getpid())
+
+
+@lru_cache(maxsize=1)
+def _is_inherited(worker: Any, pid: int) -> bool:
+    return _has_lost_ray_threads() or _is_log_of_another(worker, pid)
+
+
+def _has_lost_ray_threads() -> bool:
+    """Return whether Linux shows that this process is a fork in which Ray's threads do not run."""
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+        threads = list(Path("/proc/self/task").iterdir())
+    except OSError:
+        return False
+    return bool(flags & FORKED_WITHOUT_EXEC) and RAY_THREAD not in map(_name_of, threads)
+
+
+def _name_of(thread: Path) -> str:
+    try:
+        return (thread / "comm").read_text(errors="replace").strip()
+    except OSError:  # it has ended
+        return ""
+
+
+def _is_log_of_another(worker: Any, pid: int) -> bool:
+    """Return whether Ray has named its log after another process, which it does on any system."""
+    try:
+        pids = ray_internals.pids_in_log_names(worker)
+    except OSError:
+        return False
+    return bool(pids) and str(pid) not in pids
+
+
+def _reset() -> None:
+    global _reset_in
+    _is_inherited.cache_clear()
+    for reset in _resets:
+        reset()
+    _reset_in = os.getpid()  # only now, so that no other thread goes on too early
+
+
+def _after_fork() -> None:
+    for table in list(_tables.values()):
+        if os.getpid() in table:  # an ancestor that has exited had the same id
+            _inherited.append(table.pop(os.getpid()))
+    _reset()
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,103 @@
+"""Access to system clocks, random numbers, threads and sockets, replaceable by the simulator.
+
+Servers, connections and the asynchronous client use this module instead of `time`, `random` and
+`threading`. The simulator replaces these functions to run that code in virtual time.
+"""
+
+from __future__ import annotations
+
+import _socket  # unlike `socket`, not patched by gevent
+import asyncio
+import os
+import socket
+import threading
+import time
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from random import Random
+from typing import Any, NoReturn, TypeVar
+
+from dynamo_ray.process import forks, green
+from dynamo_ray.process.worker_thread import WorkerThread
+
+T = TypeVar("T")
+
+monotonic = time.monotonic
+wall_s = time.time
+thread_s = time.thread_time  # processor time of the calling thread
+random_bytes = os.urandom
+process_id = os.getpid
+Lock = threading.Lock
+Event = threading.Event
+Answer = Future
+Executor = WorkerThread
+
+_random = Random()
+forks.on_fork(_random.seed)  # or all workers of a server would choose and back off alike
+
+
+def wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def uptime_s() -> float:
+    """Return monotonic time that includes time in suspend, if the system supports that."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+def rng() -> Random:
+    """Return the process-wide random number generator. It is not suitable for secrets."""
+    return _random
+
+
+def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    return asyncio.run_coroutine_threadsafe(work, loop).result()
+
+
+async def shielded(work: asyncio.Future[T]) -> T:
+    """Await the task `work` and return its result. If the caller is cancelled, the task continues.
+
+    Unlike `asyncio.shield`, this logs nothing if the task fails after the caller was cancelled.
+    """
+    if not work.done():
+        work.add_done_callback(lambda _: work.cancelled() or work.exception())
+        await asyncio.wait([work])
+    return work.result()
+
+
+def end_process(why: str) -> NoReturn:
+    os.write(2, f"{why}\n".encode())
+    os._exit(1)
+
+
+async def _addresses(host: str, port: int) -> list[Any]:
+    # Parse numeric addresses directly: a DNS lookup needs a thread, which can be slow to start.
+    try:
+        return _socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        loop = asyncio.get_running_loop()
+        return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+async def connect(host: str, port: int) -> socket.socket:
+    loop = asyncio.get_running_loop()
+    problem = OSError(f"the host name {host!r} resolves to no IP address; check its spelling")
+    for *kind, _, address in await _addresses(host, port):
+        try:
+            one: socket.socket = green.original(socket, "socket")(*kind)
+        except OSError as error:  # for instance, this system has no IPv6
+            problem = error
+            continue
+        try:
+            one.setblocking(False)
+            await loop.sock_connect(one, address)
+            # Asyncio sets this option only on sockets that it has created itself.
+            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return one
+        except OSError as error:
+            one.close()
+            problem = error
+        except BaseException:
+            one.close()
+            raise
+    raise problem

@@ -1,0 +1,5 @@
+"""Per-user files that record where clusters are, and how their members exited."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "files")

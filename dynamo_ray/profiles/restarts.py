@@ -1,0 +1,110 @@
+"""Restart back-off: tracks a member's recent crashes and delays its next start.
+
+Ray restarts a process as soon as it exits. If the cause persists, for example too little memory,
+the resulting crash loop would keep the machine busy. So after several early exits in a row, each
+new process waits longer before it starts.
+
+The crash count and the last known problem are stored in ~/.dynamo_ray/restarts/CLUSTER/MEMBER.json,
+which `status` also reads. The file is written at startup, because a killed process cannot write.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.profiles.files import home
+
+# A process that has served for this long is considered to have started successfully.
+SETTLED_S = 10.0
+# This many early exits in a row cause no delay, as they may be deliberate kills (drills, cleanups).
+FREE_RESTARTS = 2
+PAUSE_S, MAX_PAUSE_S = 5.0, 300.0
+VMSTAT = Path("/proc/vmstat")
+NO_MEMORY = "the machine ran out of memory, and the system killed processes"
+
+
+class CrashHistory:
+    """A member's record of recent crashes, which determines how long its next start is delayed."""
+
+    def __init__(self, cluster: str, member: str, life: str) -> None:
+        self._path = _path(cluster, member)
+        before = _read(self._path)
+        # `life` is the Ray actor id, which stays the same when Ray restarts the actor.
+        is_restart = bool(life) and before.get("life") == life
+        self._oom_kills = _oom_kill_count()
+        ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
+        self.early_exits = ended if is_restart else 0
+        self.problem = str(before.get("problem", "")) if is_restart else ""
+        if is_restart and self._oom_kills > before.get("killed", self._oom_kills):
+            self.problem = NO_MEMORY
+        self._actor_id = life
+        # Being killed during the startup delay does not count as a crash.
+        self._has_begun = not self.pause_s
+        self._write()
+
+    @property
+    def pause_s(self) -> float:
+        times = min(self.early_exits - FREE_RESTARTS - 1, 32)  # 2**1024 would overflow a float
+        return min(MAX_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
+
+    def begin(self) -> None:
+        """Record that the startup delay is over, so that an exit from now on counts as a crash."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._write()
+
+    def describe(self) -> str:
+        reason = self.problem or "it was killed or it crashed; see `dynamo-ray logs`"
+        return (
+            f"the process exited {self.early_exits} times in a row soon after its start ({reason});"
+            f" the next start is delayed by {self.pause_s:.0f} s"
+        )
+
+    def note(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            self._write()
+
+    def forget(self) -> None:
+        with suppress(OSError):
+            self._path.unlink(missing_ok=True)
+
+    def _write(self) -> None:
+        if not self._actor_id:
+            return
+        record = {"life": self._actor_id, "quick_ends": self.early_exits, "killed": self._oom_kills}
+        record |= {"has_begun": self._has_begun}
+        temporary = self._path.with_suffix(f".{os.getpid()}")
+        with suppress(OSError):  # without a writable home directory, there is no back-off
+            self._path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            temporary.write_text(json.dumps({**record, "problem": self.problem}))
+            temporary.replace(self._path)
+
+
+def problem_of(cluster: str, member: str) -> str:
+    """Return the recorded startup problem of a member on this machine, or "" if there is none."""
+    return str(_read(_path(cluster, member)).get("problem", ""))
+
+
+def _path(cluster: str, member: str) -> Path:
+    return home() / "restarts" / cluster / f"{member}.json"
+
+
+def _read(path: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError):
+        found = json.loads(path.read_text())
+        if isinstance(found, dict):
+            return found
+    return {}
+
+
+def _oom_kill_count() -> int:
+    with suppress(OSError, ValueError):
+        for line in VMSTAT.read_text().splitlines():
+            if line.startswith("oom_kill "):
+                return int(line.split()[1])
+    return 0

@@ -1,0 +1,372 @@
+"""All uses of Ray's private API, each with a fallback or a refusal for a release that lacks it.
+
+This module never loads Ray: it only looks into a Ray that the process has imported. It loads
+without the rest of the package, too (actors/ray_cluster/offline_ray.py).
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import logging
+import os
+import re
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, wraps
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+NEWEST_TESTED = "2.61"
+# The releases of Ray that introduced features.
+TOKENS = FALLBACK_STRATEGY = (2, 52)
+# The errors with which a call fails if Ray has moved, removed or changed something.
+CHANGED = (ImportError, AttributeError, TypeError, KeyError)
+# Ray sends each line of a worker's log to the job that the last such marker names.
+JOB = re.compile(rb"^:job_id:([0-9a-f]+)$", re.MULTILINE)
+NO_JOB = b":job_id:ffffffff\n"
+KV = "experimental.internal_kv"
+
+
+def _ray(module: str = "") -> Any:
+    name = f"ray.{module}" if module else "ray"
+    if name not in sys.modules and "ray" not in sys.modules:
+        raise ImportError("Ray is not imported")
+    return sys.modules.get(name) or importlib.import_module(name)
+
+
+def has(feature: tuple[int, int]) -> bool:
+    """Return whether the imported Ray is recent enough for a feature."""
+    return tuple(map(int, re.findall(r"\d+", _ray().__version__)[:2])) >= feature
+
+
+def _cannot(purpose: str) -> str:
+    version = getattr(sys.modules.get("ray"), "__version__", "?")
+    return (
+        f"dynamo_ray cannot {purpose} with Ray {version}; upgrade dynamo_ray, or use Ray"
+        f" {NEWEST_TESTED}"
+    )
+
+
+@cache
+def _warn_once(purpose: str) -> None:
+    logging.getLogger("dynamo_ray.start").warning("%s", _cannot(purpose))
+
+
+def _falls_back(result: Any, warning: str = "") -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Make a function return `result` if Ray has changed. `warning` says what is lost."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def call(*args: P.args, **options: P.kwargs) -> Any:
+            try:
+                return function(*args, **options)
+            except CHANGED:
+                if warning:
+                    _warn_once(warning)
+                return result
+
+        return call
+
+    return decorate
+
+
+def _needed_to(purpose: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Make a function raise BadRequestError if Ray has changed."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def call(*args: P.args, **options: P.kwargs) -> T:
+            try:
+                return function(*args, **options)
+            except CHANGED as error:
+                from dynamo_ray.errors import BadRequestError
+
+                raise BadRequestError(_cannot(purpose)) from error
+
+        return call
+
+    return decorate
+
+
+# --- starting Ray -----------------------------------------------------------------------------
+
+
+@contextmanager
+def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+def _skip(*args: object, **options: object) -> None:
+    pass
+
+
+@_needed_to("keep a new local Ray cluster offline (one that you start with `ray start` works)")
+def stay_offline(block: ExitStack, has_dashboard: bool = False) -> None:
+    """Keep a Ray node that starts before `block` ends from contacting other machines."""
+    # With the dashboard off, Ray still starts its API server, only to run the usage statistics.
+    # Even if those are disabled, it queries the metadata servers of three clouds, and after
+    # `ray start` it reports to Ray's makers that they are disabled.
+    if not has_dashboard:
+        block.enter_context(_replaced(_ray("_private.node").Node, "start_api_server", _skip))
+    block.enter_context(_replaced(_ray("_private.accelerators.tpu"), "_get_tpu_metadata", _skip))
+
+
+@_needed_to("keep a new local Ray cluster on loopback (one that you start with `ray start` works)")
+def stay_on_loopback(block: ExitStack) -> None:
+    block.enter_context(_replaced(_ray("_private.ray_constants"), "ENABLE_RAY_CLUSTER", False))
+
+
+@_falls_back(None)
+def skip_uv_upload(block: ExitStack) -> None:
+    """Keep Ray under `uv run` from copying the current folder, until `block` ends."""
+    constants = _ray("_private.ray_constants")
+    block.enter_context(_replaced(constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
+
+
+@_needed_to("launch a Ray cluster (one that you start with `ray start` works)")
+def command_line() -> Any:
+    return _ray("scripts.scripts").cli
+
+
+@_needed_to("find the files of a local Ray cluster")
+def temp_dir() -> str:
+    return str(_ray("_private.worker")._global_node.get_temp_dir_path())
+
+
+# --- joining Ray ------------------------------------------------------------------------------
+
+
+@_falls_back("auto")  # `ray.init` resolves it, but is slow to report a dead cluster
+def latest_local_address() -> str:
+    """Return the address of the Ray cluster that was last started on this machine, or ""."""
+    try:
+        return str(_ray("_private.services").canonicalize_bootstrap_address("auto") or "")
+    except ConnectionError:
+        return ""
+
+
+@_falls_back(None)
+def uses_token() -> bool | None:
+    """Return whether this process sends and requires Ray's token, or None if that is unknown."""
+    if not has(TOKENS):
+        return False
+    raylet = _ray("_raylet")
+    return bool(raylet.get_authentication_mode() == raylet.AuthenticationMode.TOKEN)
+
+
+@_falls_back(None)  # joining then fails, with the advice to set the variables before Python starts
+def reread_token_settings() -> None:
+    """Apply Ray's environment variables in a process that has imported Ray but not joined it."""
+    raylet = _ray("_raylet")
+    if has(TOKENS):
+        raylet.Config.initialize("")
+        raylet.AuthenticationTokenLoader.instance().reset_cache()
+
+
+@_falls_back(None)  # `ray.init` makes the same checks, with less helpful errors
+def other_versions(address: str) -> tuple[str, str] | None:
+    """Return the Ray and Python versions of a Ray cluster if this process cannot join it."""
+    if has(TOKENS):  # if a token is required and missing, Ray would kill this process
+        setup = _ray("_private.authentication.authentication_token_setup")
+        setup.ensure_token_if_auth_enabled(create_token_if_missing=False)
+    gcs = _ray("_raylet").GcsClient(address=address)
+    known = _ray("_common.usage.usage_lib").get_cluster_metadata(gcs)
+    if known is None:
+        return None  # the head has just started, and ray.init will report that
+    try:
+        _ray("_private.utils").check_version_info(known, "here")
+    except RuntimeError:
+        return known["ray_version"], known["python_version"]
+    return None
+
+
+@_falls_back(None)  # Python's fork hooks still notice most forks
+def connected_worker() -> object:
+    """Return an object that stands for this process's connection to Ray, or None."""
+    worker = sys.modules["ray._private.worker"].global_worker  # an import could hang in a fork
+    return worker if worker.connected else None
+
+
+@_falls_back(frozenset())
+def pids_in_log_names(worker: Any) -> Collection[str]:
+    """Return the pids after which Ray has named the logs of a `connected_worker`."""
+    folder, id_ = Path(worker.node.get_logs_dir_path()), worker.worker_id.hex()
+    return {log.name.rpartition("_")[2].partition(".")[0] for log in folder.glob(f"*-{id_}_*")}
+
+
+# --- Ray's key-value store --------------------------------------------------------------------
+
+_needs_store = _needed_to("keep a cluster's settings in Ray's key-value store")
+
+
+@_needs_store
+def kv_get(key: str | bytes, namespace: bytes) -> bytes | None:
+    value: bytes | None = _ray(KV)._internal_kv_get(key, namespace=namespace)
+    return value
+
+
+@_needs_store
+def kv_put(key: str, value: str | bytes, namespace: bytes, overwrite: bool = True) -> bool:
+    """Store a value, and return whether the key existed."""
+    return bool(_ray(KV)._internal_kv_put(key, value, overwrite=overwrite, namespace=namespace))
+
+
+@_needs_store
+def kv_del(key: str | bytes, namespace: bytes) -> None:
+    _ray(KV)._internal_kv_del(key, namespace=namespace)
+
+
+@_needs_store
+def kv_list(prefix: str, namespace: bytes) -> list[bytes]:
+    return list(_ray(KV)._internal_kv_list(prefix, namespace=namespace))
+
+
+# --- Ray nodes and actors ---------------------------------------------------------------------
+
+
+@_falls_back(frozenset(), "move data off a machine that Ray drains")
+def draining_nodes() -> frozenset[str]:
+    """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
+    return frozenset(_ray("_private.state").state.get_draining_nodes())
+
+
+@_falls_back((), "move members off a replaced machine before Ray declares it dead")
+def actors_on(node_ids: Collection[str]) -> Sequence[str]:
+    """Return the names of the live actors on these Ray nodes."""
+    rows = _ray("_private.state").actors().values()
+    return [r["Name"] for r in rows if r["State"] != "DEAD" and r["Address"]["NodeID"] in node_ids]
+
+
+@_needed_to("return a member to its disk without a restart of the cluster")
+def ray_nodes_of(actor: Any) -> set[str]:
+    """Return the id of the Ray node on which an actor runs, or of those that it waits for."""
+    state = _ray("_private.state").state
+    if hasattr(state, "_connect_and_get_accessor"):
+        accessor = state._connect_and_get_accessor()
+    else:  # the oldest releases
+        state._check_connected()
+        accessor = state.global_state_accessor
+    row = _ray("core.generated.gcs_pb2").ActorTableData()
+    row.ParseFromString(accessor.get_actor_info(actor._actor_id))
+    if row.state == row.ALIVE:
+        return {row.address.node_id.hex()}
+    return {*re.findall("[0-9a-f]{56}", row.label_selector.get("ray.io/node-id", ""))}
+
+
+@_falls_back(None)
+def create_without(
+    fields: Collection[str], kind: type, options: Mapping[str, Any], args: Sequence[Any]
+) -> Any:
+    """Create an actor that does not inherit these fields of the job's runtime environment.
+
+    Returns its handle, or None if this Ray cannot do that.
+    """
+    # A null overrides the job's value, but `.options` would drop it.
+    hook = _ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR
+    environment = _ray("runtime_env").RuntimeEnv()
+    environment.serialize = lambda: json.dumps({**dict.fromkeys(fields), "env_vars": {hook: ""}})
+    return _ray().remote(kind)._remote(args=args, runtime_env=environment, **options)
+
+
+# --- the current task -------------------------------------------------------------------------
+
+_needs_task = _needed_to("recognise a rerun of first_seen that has no call_id")
+
+
+@_needs_task
+def is_worker(context: Any) -> bool:
+    """Return whether Ray's runtime context is that of a worker, not of a driver."""
+    return bool(context.worker.mode == _ray().WORKER_MODE)
+
+
+@_needs_task
+def session_name(context: Any) -> str:
+    if hasattr(context, "get_session_name"):  # the oldest releases lack it
+        return str(context.get_session_name())
+    return str(context.worker.node.session_name)
+
+
+@_needs_task
+def task_attempt(context: Any) -> int:
+    return int(context.worker.core_worker.get_current_task_attempt_number())
+
+
+@_needs_task
+def is_subtask(context: Any) -> bool:
+    return bool(context.worker.core_worker.get_task_depth() > 1)
+
+
+@_needs_task
+def is_async_actor(context: Any) -> bool:
+    return bool(context.worker.core_worker.current_actor_is_asyncio())
+
+
+# --- output: without these, a driver only sees more or fewer messages -------------------------
+
+
+@_falls_back(None)
+def keep_output_from_drivers() -> None:
+    """Keep the output of this worker in its log files only. Does nothing in other processes."""
+    if task_worker() is not None:
+        for descriptor in (1, 2):
+            with suppress(OSError):  # a full disk
+                os.write(descriptor, NO_JOB)
+
+
+@_falls_back(None)
+def filter_messages(pattern: type) -> None:
+    """Wrap the pattern of the lines that this driver hides in the class `pattern`, once."""
+    lines = _ray("_private.ray_logging").stdout_deduplicator
+    if not isinstance(lines.skip_re, pattern):
+        lines.skip_re = pattern(lines.skip_re)
+
+
+@_falls_back(None)
+def task_worker() -> object:
+    """Return an object that stands for this process if it is a Ray worker, or else None."""
+    if not _ray().is_initialized():
+        return None
+    worker = _ray().get_runtime_context().worker
+    return worker if worker.mode == _ray().WORKER_MODE else None
+
+
+@_falls_back(None)
+def tell_driver(worker: Any, text: str, wall_s: float) -> None:
+    """Show `text` at the driver of a `task_worker`."""
+    job = worker.current_job_id
+    if not worker.core_worker.get_current_root_detached_actor_id().is_nil():
+        job = job.nil()  # all drivers, because a detached actor outlives its own
+    worker.core_worker.push_error(job, "dynamo_ray", text, wall_s)
+
+
+@_falls_back(None)
+def tell_ancestors_driver(text: str, timeout_s: int) -> None:
+    """Show `text` at the driver of the task from which this process descends."""
+    psutil = _ray("_private.services").psutil  # Ray's own copy
+    words = psutil.Process(int(os.environ["RAY_RAYLET_PID"])).cmdline()
+    flags = dict(word.split("=", 1) for word in words if "=" in word)
+    job = _job_of([one.pid for one in psutil.Process().parents()], Path(flags["--log_dir"]))
+    connect = _ray("_raylet").GcsClient
+    gcs = connect(address=flags["--gcs-address"], cluster_id=flags.get("--cluster-id"))
+    gcs.publish_error(job.hex().encode(), "dynamo_ray", text, job, timeout_s)
+
+
+def _job_of(pids: list[int], logs: Path) -> Any:
+    """Return the job of the first worker among `pids`, or else the id that means all jobs."""
+    # RAY_JOB_ID is empty in a worker that Ray started in advance, but its log names the job.
+    for pid in pids:
+        for log in logs.glob(f"worker-*-{pid}.out"):
+            with log.open("rb") as file:
+                if found := JOB.search(file.read(2**16)):
+                    return _ray().JobID.from_hex(found[1].decode())
+    return _ray().JobID.nil()

@@ -1,0 +1,1 @@
+"""Opening, closing and inspecting a cluster's Redis port."""

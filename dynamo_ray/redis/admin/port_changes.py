@@ -1,0 +1,189 @@
+"""Switching a cluster's Redis port on, to another number, or off.
+
+A running cluster has the port in Ray (redis/admin/port_setting.py), and a stopped one in
+CLUSTER.json. A change writes both.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.directory import OFF, StartArguments, StoredCluster
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.errors import BadRequestError, DataDirectoryError
+from dynamo_ray.profiles.files import CHARTER_FILE, load_profile
+from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
+from dynamo_ray.wire.encryption import SECRET
+
+# How long to wait for the coordinators to apply a change. They poll for it every second.
+APPLY_S = 10.0
+POLL_S = 0.1
+Described = Mapping[str, Mapping[str, Any]]  # the statuses of members, by name
+_log = logging.getLogger("dynamo_ray.start")
+
+
+def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> None:
+    """Raise BadRequestError if `start` was given a Redis port that this machine cannot use.
+
+    A port from an earlier start is not checked, so that it cannot keep the cluster from starting.
+    """
+    if (port := arguments.redis(None)) and (error := bind_error(host, port)):
+        raise BadRequestError(_unusable(host, port, error, ray_address))
+
+
+def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
+    """Return `stored` with the Redis port that the cluster will start with.
+
+    If the port was switched off while CLUSTER.json could not be written, only Ray knows of that.
+    """
+    from dynamo_ray.redis.admin import port_setting
+
+    port = stored.redis_port
+    if port is None or arguments.redis_port or port_setting.read(stored.charter.cluster_id, port):
+        return stored
+    _log.warning("the Redis port stays off; give --redis-port %d to switch it on again", port)
+    return replace(stored, redis_port=None)
+
+
+def publish(stored: StoredCluster) -> None:
+    """Set the port in Ray for a starting cluster. Call this before any coordinator starts."""
+    from dynamo_ray.redis.admin import port_setting
+
+    if stored.redis_port != port_setting.read(stored.charter.cluster_id):
+        port_setting.write(stored.charter.cluster_id, stored.redis_port)
+
+
+def wait_until_open(stored: StoredCluster) -> None:
+    """Wait for the coordinators of a starting cluster to open the Redis port; log any problems."""
+    if stored.redis_port is not None:
+        for problem in _applied(stored.charter.name, stored.redis_port).problems:
+            _log.warning("%s", problem)
+
+
+def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus:
+    """Set the Redis port of a running cluster (None for off), and return the resulting status."""
+    from dynamo_ray.actors import fleet
+    from dynamo_ray.redis.admin import port_setting
+
+    place = fleet.locate(cluster)
+    cluster_id = place.charter.cluster_id
+    described = fleet.describe(fleet.members(cluster), fleet.POLL_S)
+    if port is not None:  # nothing may prevent switching off
+        _check_members(fleet.merged(place.view, described.values()), described)
+        if port != port_setting.read(cluster_id):
+            _check_coordinators(cluster, port, described)
+    if dry_run:
+        return redis_status([one for one in described.values() if "redis" in one])
+    port_setting.write(cluster_id, port)
+    unsaved = [*_save(cluster, cluster_id, port, described)]
+    status = _applied(cluster, port)
+    status = replace(status, problems=status.problems + unsaved)
+    for problem in status.problems:
+        _log.warning("%s", problem)
+    return status
+
+
+def _check_members(view: View, described: Described) -> None:
+    """Raise an error if the members' release or encryption rules out a Redis port."""
+    records = [*view.nodes().values(), *serving(view)]
+    if old := sorted(one.name for one in records if published_level(one) < Level.REDIS):
+        raise BadRequestError(
+            f"the release of {', '.join(old)} is too old for a Redis port; first run `dynamo-ray"
+            " upgrade`, then switch the port on"
+        )
+    if any(one.get("tls", {}).get("by") == SECRET for one in described.values()):
+        raise directory.secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
+
+
+def _check_coordinators(cluster: str, port: int, described: Described) -> None:
+    """Raise BadRequestError if none of the coordinators that answer could listen on `port`."""
+    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.replies import replies
+
+    calls = {
+        host: handle.__ray_call__.remote(lambda _, *address: bind_error(*address), host, port)
+        for name, handle in fleet.members(cluster, fleet.COORDINATOR).items()
+        if (host := host_of(described.get(name, {})))
+    }
+    errors = replies(calls, fleet.POLL_S)
+    if errors and all(errors.values()):
+        host = min(errors)
+        raise BadRequestError(_unusable(host, port, errors[host], fleet.ray_address()))
+
+
+def _unusable(host: str, port: int, error: OSError, ray_address: str) -> str:
+    if error.errno != errno.EADDRINUSE:
+        why = f"cannot listen on port {port} of {host} ({error.strerror}); choose another port"
+    elif ray_address.endswith(f":{port}"):
+        why = (
+            f"Ray's head uses port {port}; choose another port, such as {port + 1}, or start Ray"
+            " with another --port"
+        )
+    else:
+        why = in_use_text(host, port)
+    return f"the Redis port cannot be opened: {why}"
+
+
+def _save(cluster: str, cluster_id: bytes, port: int | None, described: Described) -> Iterator[str]:
+    """Save the port in CLUSTER.json, on whichever machine that is. Yield a problem on failure."""
+    from dynamo_ray.actors import placement
+
+    folders = {Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one}
+    if (profile := load_profile(cluster)) and profile.data_dir:
+        folders.add(Path(profile.data_dir))
+    why = "it is on no Ray node"
+    for folder in sorted(folders):
+        arguments = folder, cluster_id, port
+        try:
+            if directory.keep_redis_port(*arguments):
+                return
+        except DataDirectoryError as error:
+            why = str(error).partition(";")[0]
+        if any(placement.do_on_each(directory.keep_redis_port, *arguments)):
+            return
+    yield (
+        f"the change was not saved in {CHARTER_FILE} ({why}); give --redis-port {port or OFF} when"
+        " you start the cluster again"
+    )
+
+
+def _applied(cluster: str, port: int | None) -> RedisStatus:
+    """Wait until all coordinators have tried `port`, and return the Redis status then."""
+    from dynamo_ray.actors import fleet
+
+    deadline = time.monotonic() + APPLY_S
+    while True:
+        described = fleet.describe(fleet.members(cluster, fleet.COORDINATOR), fleet.POLL_S)
+        late = [name for name, one in described.items() if not _has_tried(one, port)]
+        status = redis_status([{**one, "name": name} for name, one in described.items()])
+        if not late and not status.problems:
+            return status
+        if time.monotonic() > deadline:
+            break
+        if not late:  # a coordinator may have opened the port just after it was asked
+            deadline = min(deadline, time.monotonic() + 5 * POLL_S)
+        time.sleep(POLL_S)
+    if not late:
+        return status
+    problem = (
+        f"{', '.join(late)} did not confirm that the Redis port is {port or OFF}; each coordinator"
+        " applies that once it runs this release and reaches Ray's head"
+    )
+    return replace(status, problems=[problem, *status.problems])
+
+
+def _has_tried(coordinator: Mapping[str, Any], port: int | None) -> bool:
+    if coordinator["state"] != "up" or port_of(coordinator) != port:
+        return False
+    redis = coordinator.get("redis")
+    return redis is None or bool(redis["listening"] or redis["problem"])

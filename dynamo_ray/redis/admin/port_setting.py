@@ -1,0 +1,48 @@
+"""The Redis port of a running cluster, kept in Ray's key-value store, which coordinators poll.
+
+The port is not an argument of the actors, because Ray restarts an actor with its original
+arguments, which would reopen a port that was switched off. Ray's store lasts as long as the actors
+do, and polling also reaches a coordinator that was paused or cut off during a change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from time import sleep
+
+from dynamo_ray.ray_compat import ray_internals
+
+POLL_S = 1.0
+NAMESPACE = b"dynamo_ray/redis_port"
+OFF = b"off"
+_log = logging.getLogger("dynamo_ray.pool")
+
+
+def read(cluster_id: bytes, default: int | None = None) -> int | None:
+    """Return a cluster's Redis port: None if it was switched off, `default` if it was never set."""
+    value = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
+    if not value:
+        return default
+    return None if value == OFF else int(value)
+
+
+def write(cluster_id: bytes, port: int | None) -> None:
+    value = OFF if port is None else b"%d" % port
+    ray_internals.kv_put(cluster_id.hex(), value, namespace=NAMESPACE)
+
+
+def follow(cluster_id: bytes, serve: Callable[[int | None], None]) -> None:
+    """Poll a cluster's Redis port forever, and call `serve` with it whenever it has changed."""
+    served, is_failing = None, False
+    while True:
+        try:
+            if (port := read(cluster_id)) != served:
+                serve(port)
+                served = port
+            is_failing = False
+        except Exception as error:  # Ray's head node may be down
+            if not is_failing:
+                _log.warning("could not update the Redis port, will retry: %r", error)
+            is_failing = True
+        sleep(POLL_S)

@@ -1,0 +1,5 @@
+"""The Redis commands, by family. table.py lists them."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "table")

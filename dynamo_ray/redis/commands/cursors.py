@@ -1,0 +1,46 @@
+"""The cursors of SCAN. Clients need them to be integers, so each is the id of a remembered key.
+
+A cursor is unknown if it is old, or comes from another coordinator. The scan then begins again,
+which SCAN allows, since it may return a key more than once. Each such restart makes the scan's
+pages larger, so it ends even if every call goes to a different coordinator.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+from dynamo_ray.process import runtime
+
+MAX_CURSORS = 20_000
+ID_BITS = 44  # with the restarts, a cursor fits into a JavaScript number
+MAX_RESTARTS, GROWTH = 7, 16
+
+
+class Position(NamedTuple):
+    after: bytes = b""
+    restarts: int = 0
+
+    def page_size(self, count: int) -> int:
+        return int(count * GROWTH**self.restarts)
+
+
+class Cursors:
+    def __init__(self) -> None:
+        self._keys: OrderedDict[int, bytes] = OrderedDict()
+
+    def remember(self, position: Position) -> int:
+        """Return a new cursor for the position."""
+        cursor = position.restarts << ID_BITS | runtime.rng().randrange(1, 1 << ID_BITS)
+        self._keys[cursor] = position.after
+        if len(self._keys) > MAX_CURSORS:
+            self._keys.popitem(last=False)
+        return cursor
+
+    def position(self, cursor: int) -> Position:
+        if cursor == 0:
+            return Position()
+        restarts = cursor >> ID_BITS
+        if cursor in self._keys:
+            return Position(self._keys[cursor], restarts)
+        return Position(b"", min(restarts + 1, MAX_RESTARTS))

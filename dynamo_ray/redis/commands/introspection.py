@@ -1,0 +1,195 @@
+"""The commands with which a client learns about the server."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.settings import MIB
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
+from dynamo_ray.redis.commands.patterns import Pattern
+from dynamo_ray.redis.commands.plans import Plan
+from dynamo_ray.redis.commands.refusals import unsupported
+from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.jobs import Step, Words
+from dynamo_ray.redis.replies import Reply, Status, Text
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.commands.table import Command
+    from dynamo_ray.redis.server import RedisServer
+    from dynamo_ray.redis.session import Session
+
+REDIS_VERSION = "7.2.0"  # clients decide by this version which commands and options to use
+MAX_PATTERNS = 64
+KEY_OVERHEAD = 300  # about what an owner needs for an exact key besides its name and value
+
+
+def _wanted(words: Words) -> set[bytes]:
+    return {word.lower() for word in words[1:]} or {b"default"}
+
+
+def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
+    """Return the work that counts the keys, if INFO needs it."""
+    wanted, count = _wanted(words), session.server.key_count
+    # Some clients send a plain INFO whenever they connect, which must not list all keys.
+    is_asked = wanted & {b"keyspace", b"all", b"everything"} or (
+        b"default" in wanted and session.is_past_handshake
+    )
+    session.is_past_handshake = True
+    return count.refresh if is_asked and count.is_due else None
+
+
+def info(session: Session, words: Words) -> Text:
+    """Describe this coordinator, and the keys as of their last count."""
+    wanted, sections = _wanted(words), _sections(session.server)
+    if (keys := session.server.key_count.latest) is not None:
+        sections[b"keyspace"] = {"db0": f"keys={keys}"} if keys else {}
+    elif wanted == {b"keyspace"}:
+        raise CommandError("ERR the keys have not been counted yet; ask again, or use DBSIZE")
+    if wanted & {b"all", b"everything"}:
+        wanted |= sections.keys()
+    elif b"default" in wanted:
+        wanted |= sections.keys() - {b"commandstats"}
+    return Text(
+        "\r\n".join(
+            f"# {name.decode().title()}\r\n"
+            + "".join(f"{field}:{value}\r\n" for field, value in fields.items())
+            for name, fields in sections.items()
+            if name in wanted
+        )
+    )
+
+
+def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
+    used = server.used_memory()
+    return {
+        b"server": {
+            "redis_version": REDIS_VERSION,
+            "redis_mode": "standalone",
+            "server_name": "dynamo_ray",
+            "dynamo_ray_version": VERSION,
+            "arch_bits": 64,
+            "process_id": runtime.process_id(),
+            "uptime_in_seconds": int(runtime.monotonic() - server.began),
+        },
+        b"clients": {
+            "connected_clients": len(server.connections),
+            "maxclients": server.max_connections,
+            "blocked_clients": 0,
+        },
+        b"memory": {
+            "used_memory": used,
+            "used_memory_human": f"{used / MIB:.2f}M",
+            "maxmemory_policy": "noeviction",
+        },
+        b"persistence": {"loading": 0, "aof_enabled": 1},
+        b"stats": {
+            "total_connections_received": server.accepted,
+            "total_commands_processed": server.commands.total(),
+            "total_error_replies": server.errors.total(),
+            "evicted_keys": 0,
+        },
+        b"replication": {"role": "master", "connected_slaves": 0},
+        b"commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in server.commands.items()},
+        b"errorstats": {f"errorstat_{code}": f"count={n}" for code, n in server.errors.items()},
+        b"cluster": {"cluster_enabled": 0},
+    }
+
+
+def memory(session: Session, words: Words) -> Plan:
+    """MEMORY USAGE: an estimate of the bytes that a key takes at each of its owners."""
+    match [word.upper() for word in words[1:6]]:
+        case [b"USAGE", _] | [b"USAGE", _, b"SAMPLES", _]:
+            return Plan([Step(words[2], _usage, (), False)])
+    raise unknown_subcommand(words, "USAGE")
+
+
+def _usage(cell: Cell, words: Words) -> int | None:
+    return None if cell.value is None else len(cell.key) + cell.size + KEY_OVERHEAD
+
+
+def config(session: Session, words: Words) -> Reply:
+    action = words[1].upper()
+    if action in (b"SET", b"REWRITE", b"RESETSTAT"):
+        reason = "it has no Redis settings; see `dynamo-ray start --help` for its own"
+        raise unsupported(f"CONFIG {action.decode()}", reason)
+    if action != b"GET" or not 0 < len(words) - 2 <= MAX_PATTERNS:
+        raise unknown_subcommand(words, "GET")
+    patterns = []
+    with session.budget:
+        session.budget.check_slow()
+        for word in words[2:]:
+            session.budget.check()
+            patterns.append(Pattern(word.lower()))
+    settings = {
+        b"appendfsync": b"always",
+        b"appendonly": b"yes",
+        b"databases": b"1",
+        b"maxclients": b"%d" % session.server.max_connections,
+        b"maxmemory-policy": b"noeviction",
+        b"notify-keyspace-events": b"",
+        b"proto-max-bulk-len": b"%d" % session.server.settings.limits.value_bytes,
+        b"save": b"",
+        b"timeout": b"0",
+    }
+    return {
+        name: value
+        for name, value in settings.items()
+        if any(one.matches(name) for one in patterns)
+    }
+
+
+def command(session: Session, words: Words) -> Reply:
+    from dynamo_ray.redis.commands.table import COMMANDS  # the table imports this module
+
+    session.budget.check_slow()
+    names = [word.upper() for word in words[1:]]
+    match names:
+        case [] | [b"INFO"]:
+            return [_described(one) for one in COMMANDS.values()]
+        case [b"INFO", *wanted]:
+            known = {name: _described(COMMANDS[name]) for name in COMMANDS.keys() & wanted}
+            return [known.get(name) for name in wanted]
+        case [b"COUNT"]:
+            return len(COMMANDS)
+        case [b"LIST"]:
+            return [one.name for one in COMMANDS.values()]
+        case [b"GETKEYS", name, *_]:
+            return _keys(COMMANDS.get(name), words[2:])
+    # If COMMAND DOCS fails, redis-cli uses its own help texts.
+    raise unknown_subcommand(words, "COUNT, GETKEYS, INFO or LIST")
+
+
+def _described(one: Command) -> list[Reply]:
+    flags = [Status(b"write" if one.writes else b"readonly")] if one.writes or one.keys[0] else []
+    return [one.name, one.arity, flags, *one.keys, [], [], [], []]
+
+
+def _keys(one: Command | None, words: Words) -> list[bytes]:
+    if one is None:
+        raise CommandError("ERR Invalid command specified")
+    if not one.accepts(words):
+        raise CommandError("ERR Invalid number of arguments specified for command")
+    if one.name.startswith("eval"):
+        return list(words[3 : 3 + max(0, integer(words[2]))])
+    first, last, step = one.keys
+    if not first:
+        raise CommandError("ERR The command has no key arguments")
+    return list(words[first : last + 1 or None : step])
+
+
+def role(session: Session, words: Words) -> Reply:
+    return ["master", 0, []]
+
+
+def time(session: Session, words: Words) -> list[bytes]:
+    return [b"%d" % part for part in divmod(int(session.wall_s() * 1_000_000), 1_000_000)]
+
+
+def wait(session: Session, words: Words) -> int:
+    """Return how many further replicas are sure to have all acknowledged writes: they have now."""
+    if integer(words[1]) < 0 or integer(words[2]) < 0:
+        raise CommandError("ERR timeout is negative")
+    return session.server.settings.n // 2

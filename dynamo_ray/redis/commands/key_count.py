@@ -1,0 +1,46 @@
+"""The number of keys that INFO shows. Counting lists all keys, so its share of time is limited."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.store import Store
+
+WAIT_S = 1.0
+PAUSE_FACTOR = 20  # a count of several pages is followed by a pause this many times as long
+
+
+class KeyCount:
+    def __init__(self, store: Store) -> None:
+        self.latest: int | None = None
+        """The result of the last count, or None if that has failed or there was none."""
+        self._store = store
+        self._task: asyncio.Task[None] | None = None
+        self._due_at = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return self._task is None and runtime.monotonic() >= self._due_at
+
+    async def refresh(self) -> None:
+        """Begin a count if one is due, and wait a moment for its end."""
+        if self.is_due:
+            self._task = asyncio.get_running_loop().create_task(self._count())
+            await asyncio.wait([self._task], timeout=WAIT_S)
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self._task = None
+
+    async def _count(self) -> None:
+        began = runtime.monotonic()
+        try:
+            sizes = [len(page) async for page in self._store.pages()]
+            self.latest, is_cheap = sum(sizes), len(sizes) == 1
+        except CommandError:
+            self.latest, is_cheap = None, False
+        now, self._task = runtime.monotonic(), None
+        self._due_at = now if is_cheap else now + PAUSE_FACTOR * (now - began)

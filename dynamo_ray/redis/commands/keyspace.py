@@ -1,0 +1,143 @@
+"""The commands that take several requests: those that list keys, and COPY."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands.arguments import SYNTAX, integer
+from dynamo_ray.redis.commands.patterns import Pattern
+from dynamo_ray.redis.commands.plans import partly_applied
+from dynamo_ray.redis.commands.refusals import ONE_DATABASE
+from dynamo_ray.redis.commands.strings import delete
+from dynamo_ray.redis.logic.budget import Budget, OverBudget
+from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.jobs import Step, Words
+from dynamo_ray.redis.replies import OK, Reply
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.session import Session
+
+DEFAULT_COUNT = 10
+KEYS_PER_CHECK = 20  # matching one key can take some milliseconds
+TOO_MANY_KEYS = (
+    "ERR too many keys for one reply; use SCAN with a smaller COUNT, and keep to one connection"
+)
+
+
+class Matches:
+    """Collects the keys that match a pattern, up to the size of one reply."""
+
+    def __init__(self, pattern: Pattern, budget: Budget) -> None:
+        self.keys: list[bytes] = []
+        self._pattern, self._budget = pattern, budget
+
+    def add(self, keys: Words) -> None:
+        budget, matching = self._budget, list[bytes]()
+        budget.grant(len(keys))
+        with budget:
+            budget.check_slow()
+            for at in range(0, len(keys), KEYS_PER_CHECK):
+                budget.check()
+                matching += filter(self._pattern.matches, keys[at : at + KEYS_PER_CHECK])
+        try:
+            budget.hold(matching)
+        except OverBudget as excess:
+            raise CommandError(TOO_MANY_KEYS) if excess.code == "ERR" else excess from None
+        self.keys += matching
+
+
+async def scan(session: Session, words: Words) -> Reply:
+    if not words[1].isdigit() or len(words[1]) > 20 or int(words[1]) >= 2**64:
+        raise CommandError("ERR invalid cursor")
+    session.budget.check_slow()
+    pattern, count, is_wanted_type = _scan_options(words[2:])
+    if not is_wanted_type:
+        return [b"0", []]
+    cursors = session.server.cursors
+    position = cursors.position(int(words[1]))
+    found, left = Matches(pattern, session.budget), position.page_size(count)
+    # One key more than wanted shows whether the scan is complete.
+    async for keys in session.server.store.pages(pattern.prefix, position.after, left + 1):
+        found.add(keys[:left])
+        if keys[:left]:
+            position = position._replace(after=keys[:left][-1])
+        if len(keys) > left:
+            return [b"%d" % cursors.remember(position), found.keys]
+        left -= len(keys)
+    return [b"0", found.keys]
+
+
+def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
+    """Return the pattern, the count, and whether strings have the wanted type."""
+    if len(words) % 2:
+        raise CommandError(SYNTAX)
+    options = dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=True))
+    count = integer(options[b"COUNT"]) if b"COUNT" in options else DEFAULT_COUNT
+    if count < 1 or options.keys() - {b"MATCH", b"COUNT", b"TYPE"}:
+        raise CommandError(SYNTAX)
+    is_wanted_type = options.get(b"TYPE", b"string").lower() == b"string"
+    return Pattern(options.get(b"MATCH", b"*")), count, is_wanted_type
+
+
+async def keys(session: Session, words: Words) -> list[bytes]:
+    session.budget.check_slow()
+    pattern = Pattern(words[1])
+    found = Matches(pattern, session.budget)
+    async for page in session.server.store.pages(pattern.prefix):
+        found.add(page)
+    return found.keys
+
+
+async def dbsize(session: Session, words: Words) -> int:
+    return sum([len(page) async for page in session.server.store.pages()])
+
+
+async def randomkey(session: Session, words: Words) -> bytes | None:
+    chosen, seen = None, 0
+    async for page in session.server.store.pages():
+        seen += len(page)
+        if page and (at := runtime.rng().randrange(seen)) < len(page):
+            chosen = page[at]
+    return chosen
+
+
+async def flush(session: Session, words: Words) -> Reply:
+    """FLUSHDB and FLUSHALL."""
+    if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise CommandError(SYNTAX)
+    store, has_begun = session.server.store, False
+    try:
+        async for page in store.pages():
+            has_begun = True
+            await store.results([Step(key, delete, (), True) for key in page])
+    except CommandError as error:
+        raise partly_applied(error) if has_begun else error from None
+    return OK
+
+
+async def copy(session: Session, words: Words) -> int:
+    """Read the source, then write the destination. Only each of the two is atomic."""
+    replaces, rest = False, iter(words[3:])
+    for word in rest:
+        if word.upper() == b"REPLACE":
+            replaces = True
+        elif word.upper() != b"DB" or (database := next(rest, None)) is None:
+            raise CommandError(SYNTAX)
+        elif integer(database) != 0:
+            raise CommandError(ONE_DATABASE)
+    if words[1] == words[2]:
+        raise CommandError("ERR source and destination objects are the same")
+
+    def read(cell: Cell, _: Words) -> tuple[bytes | None, int]:
+        return cell.value, cell.expiry_ms or 0
+
+    def write(cell: Cell, _: Words) -> int:
+        if not replaces and cell.value is not None:
+            return 0
+        cell.put(value, expiry_ms)
+        return 1
+
+    store = session.server.store
+    ((value, expiry_ms),) = await store.results([Step(words[1], read, (), False)])
+    return 0 if value is None else (await store.results([Step(words[2], write, (), True)]))[0]

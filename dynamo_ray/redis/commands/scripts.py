@@ -1,0 +1,183 @@
+"""EVAL and SCRIPT. A script is one step on its only key, so it takes effect atomically."""
+
+from __future__ import annotations
+
+import re
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import sha1
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from dynamo_ray.core.add_ons.keys import SCRIPTS_PREFIX, SHA1_DIGITS
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
+from dynamo_ray.redis.commands.plans import Plan
+from dynamo_ray.redis.commands.refusals import unsupported
+from dynamo_ray.redis.commands.strings import get
+from dynamo_ray.redis.logic.budget import Budget, OverBudget
+from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.jobs import Step, Words
+from dynamo_ray.redis.lua import runner
+from dynamo_ray.redis.lua.runner import Script
+from dynamo_ray.redis.replies import OK, Reply
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.session import Session
+
+MAX_SCRIPTS, MAX_SOURCE_BYTES = 2000, 2 * 1024 * 1024  # of all cached scripts together
+MAX_SCRIPT_BYTES = MAX_SOURCE_BYTES // 8
+# After NOSCRIPT, redis-py loads the script and tries once more, maybe on another connection. So
+# SCRIPT LOAD also stores the source for a while, where the other coordinators find it.
+SHARED_S = 60
+NO_LUA = "ERR scripts need the package lupa; run `pip install lupa` on every machine of the cluster"
+# All flags but no-writes change nothing here.
+_FLAGS = b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys", b"no-writes"
+_SHEBANG = re.compile(rb"#!lua(?: +flags=(?:(?:%b),?)*+)? *\r?" % b"|".join(_FLAGS))
+
+
+def has_lua() -> bool:
+    return find_spec("lupa") is not None
+
+
+def _parsed(source: bytes) -> Script:
+    if len(source) > MAX_SCRIPT_BYTES:
+        raise CommandError(
+            f"ERR a script has up to {MAX_SCRIPT_BYTES} bytes; pass its data as arguments"
+        )
+    shebang = source.partition(b"\n")[0] if source.startswith(b"#!") else b""
+    if shebang and not _SHEBANG.fullmatch(shebang):
+        raise CommandError("ERR the script's shebang has an unknown engine or flag; remove it")
+    return Script(source[len(shebang) :], b"no-writes" not in shebang)
+
+
+class ScriptCache:
+    """The scripts by their SHA-1. A client loads an evicted one again after NOSCRIPT."""
+
+    def __init__(self) -> None:
+        self._scripts: OrderedDict[bytes, Script] = OrderedDict()
+        self._size = 0
+        self._has_lua = False
+        self.ignores_shared_until = 0.0
+        """The time at which all scripts that were shared before SCRIPT FLUSH have expired."""
+
+    def load(self, source: bytes, budget: Budget) -> bytes:
+        """Check a script unless it is cached, and return its SHA-1."""
+        digest = sha1(source, usedforsecurity=False).hexdigest().encode()
+        if digest not in self._scripts:
+            self._has_lua = self._has_lua or has_lua()
+            if not self._has_lua:
+                raise CommandError(NO_LUA)
+            parsed = _parsed(source)
+            runner.check_syntax(parsed.body, budget)
+            self._scripts[digest] = parsed
+            self._size += len(parsed.body)
+            while len(self._scripts) > MAX_SCRIPTS or self._size > MAX_SOURCE_BYTES:
+                self._size -= len(self._scripts.popitem(last=False)[1].body)
+        return digest
+
+    def find(self, digest: bytes) -> Script | None:
+        digest = digest.lower()
+        if digest not in self._scripts:
+            return None
+        self._scripts.move_to_end(digest)
+        return self._scripts[digest]
+
+    def clear(self) -> None:
+        self._scripts.clear()
+        self._size, self.ignores_shared_until = 0, runtime.monotonic() + SHARED_S
+
+
+def eval_(may_write: bool, session: Session, words: Words) -> Plan:
+    """EVAL and EVAL_RO."""
+    _key_count(words)
+    digest = session.server.scripts.load(words[1], session.budget)
+    return evalsha(may_write, session, [words[0], digest, *words[2:]])
+
+
+def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
+    """EVALSHA and EVALSHA_RO."""
+    count, cache = _key_count(words), session.server.scripts
+    found = cache.find(words[1])
+    if found is None:
+        raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
+    keys, arguments = words[3 : 3 + count], words[3 + count :]
+    if len(set(keys)) > 1:
+        reason = "keys cannot change together; keep the data in one value"
+        raise unsupported("A script with several keys", reason)
+
+    budget, may_write = session.budget, may_write and found.may_write
+    allowed = Script(found.body, may_write)
+
+    def run(cell: Cell | None, _: Words = ()) -> Reply:
+        if cell is not None:
+            cell.require_read()  # a command's shortcut cannot stand for the whole script
+        return runner.run(allowed, keys, arguments, cell, session.limits, budget)
+
+    def run_without_key(_: list[Reply]) -> Reply:
+        try:
+            return run(None)
+        except OverBudget as error:
+            return error.with_traceback(None)
+
+    return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), run_without_key)
+
+
+def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:
+    """Return the work that looks for an unknown script among those that were loaded elsewhere."""
+    cache, digest = session.server.scripts, words[1]
+    if len(digest) != SHA1_DIGITS or cache.find(digest) is not None:
+        return None
+
+    async def fetch() -> None:
+        step = Step(SCRIPTS_PREFIX + digest.lower(), get, (), False)
+        with suppress(CommandError):  # after NOSCRIPT, the client sends the script
+            (source,) = await session.server.store.results([step])
+            if source is not None:
+                cache.load(source, session.budget)
+
+    return fetch if runtime.monotonic() >= cache.ignores_shared_until else None
+
+
+async def _load(session: Session, source: bytes) -> bytes:
+    digest = session.server.scripts.load(source, session.budget)
+
+    def share(cell: Cell, _: Words) -> None:
+        cell.put_own(source, cell.now_ms + 1000 * SHARED_S)
+
+    with suppress(CommandError):  # it is loaded here even if the cluster is full
+        await session.server.store.results([Step(SCRIPTS_PREFIX + digest, share, (), True)])
+    return digest
+
+
+def _key_count(words: Words) -> int:
+    count = integer(words[2])
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    if count > len(words) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    return count
+
+
+def script(session: Session, words: Words) -> Reply:
+    cache = session.server.scripts
+    match [words[1].upper(), *words[2:]]:
+        case [b"LOAD", source]:
+            return _load(session, source)
+        case [b"EXISTS", _, *_]:
+            return [int(cache.find(digest) is not None) for digest in words[2:]]
+        case [b"FLUSH", *mode] if b"".join(mode).upper() in (b"", b"SYNC", b"ASYNC"):
+            cache.clear()
+            return OK
+        case [b"KILL"]:
+            raise CommandError("NOTBUSY No scripts in execution right now.")
+    raise unknown_subcommand(words, "LOAD, EXISTS or FLUSH")
+
+
+def function(session: Session, words: Words) -> Reply:
+    """FUNCTION FLUSH and FUNCTION LIST, which are trivial because no function can be loaded."""
+    action = words[1].upper()
+    if action not in (b"FLUSH", b"LIST"):
+        raise unsupported("FUNCTION", "there are no functions; use EVAL")
+    return OK if action == b"FLUSH" else []

@@ -1,0 +1,169 @@
+"""MULTI, EXEC and WATCH.
+
+A transaction's commands on one key are one job, and so are atomic. Its commands on different keys
+are independent of each other. After WATCH a transaction may use only the watched key, so the check
+of the key and all changes are a single conditional write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
+from dynamo_ray.redis.commands.plans import Plan, join_all
+from dynamo_ray.redis.logic.budget import Budget, OverBudget
+from dynamo_ray.redis.logic.cell import Cell, CommandError, Refusal
+from dynamo_ray.redis.logic.jobs import Step, Words, run_steps
+from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
+
+if TYPE_CHECKING:
+    from dynamo_ray.redis.session import Session
+
+QUEUED = Status(b"QUEUED")
+STEP_OVERHEAD = 256  # the memory of a command's plan
+ONE_KEY = (
+    "a transaction with WATCH may use only the one watched key, because keys cannot change"
+    " together; keep the data in one value"
+)
+
+
+class Watch(NamedTuple):
+    key: bytes | None
+    """None if the client has tried to watch several keys."""
+    revision: int | None = None
+    """None if WATCH has failed. The client may not have noticed, so EXEC must fail too."""
+
+
+class Transaction:
+    """The commands that a connection has queued since MULTI."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.queued: list[Callable[[], Plan]] = []
+        self.size = 0
+        self.has_failed = False
+        self._max_bytes = max_bytes
+
+    def add(self, plan: Callable[[], Plan], words: Words) -> Reply:
+        if self.has_failed:
+            return QUEUED
+        self.size += sum(map(len, words)) + WORD_OVERHEAD * len(words) + STEP_OVERHEAD
+        if self.size > self._max_bytes:
+            raise CommandError(
+                f"ERR a transaction holds up to {self._max_bytes >> 20} MiB; split it, or use a"
+                " pipeline without MULTI"
+            )
+        self.queued.append(plan)
+        return QUEUED
+
+    def fail(self) -> None:
+        self.queued, self.size, self.has_failed = [], 0, True
+
+
+def multi(session: Session, words: Words) -> Reply:
+    if session.transaction is not None:
+        raise CommandError("ERR MULTI calls can not be nested")
+    session.transaction = Transaction(session.server.max_command_bytes)
+    return OK
+
+
+def discard(session: Session, words: Words) -> Reply:
+    if session.transaction is None:
+        raise CommandError("ERR DISCARD without MULTI")
+    session.transaction = session.watch = None
+    return OK
+
+
+def unwatch(session: Session, words: Words) -> Reply:
+    session.watch = None
+    return OK
+
+
+async def watch(session: Session, words: Words) -> Reply:
+    if session.transaction is not None:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    key, before = words[1], session.watch or Watch(words[1])
+    if set(words[1:]) != {before.key}:
+        session.watch = Watch(None)
+        # After an earlier failure, refuse only at EXEC, which resets the connection for its pool.
+        if before.revision is None and len(set(words[1:])) == 1:
+            return OK
+        raise CommandError(f"ERR {ONE_KEY}")
+    if before.revision is None:
+        session.watch = before
+        (revision,) = await session.server.store.results([Step(key, _revision, (), False)])
+        session.watch = Watch(key, revision)
+    return OK
+
+
+def _revision(cell: Cell, words: Words) -> int | None:
+    return cell.revision
+
+
+def exec_(session: Session, words: Words) -> Plan:
+    transaction, watched = session.transaction, session.watch
+    if transaction is None:
+        raise CommandError("ERR EXEC without MULTI")
+    session.transaction = session.watch = None
+    if transaction.has_failed:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    if watched is not None and watched.revision is None:
+        raise CommandError("EXECABORT an earlier WATCH has failed; repeat the transaction")
+    budget, plans = session.budget, list[Plan]()
+    budget.extend(len(transaction.queued))
+    try:
+        with budget:
+            for queued in transaction.queued:
+                budget.check()
+                plans.append(queued())
+    except Refusal as refusal:
+        raise CommandError(f"EXECABORT {str(refusal).removeprefix('ERR ')}") from None
+    steps = [step for plan in plans for step in plan.steps]
+    if watched is None:
+        return Plan(steps, partial(_join, budget, plans))
+    assert watched.key is not None and watched.revision is not None
+    if any(step.key != watched.key for step in steps):
+        raise CommandError(f"EXECABORT {ONE_KEY}")
+    guarded = partial(_run_if_unchanged, watched.revision, steps, budget)
+    step = Step(watched.key, guarded, (), any(step.writes for step in steps))
+    return Plan([step], partial(_join_guarded, budget, plans))
+
+
+def _run_if_unchanged(
+    revision: int, steps: Sequence[Step], budget: Budget, cell: Cell, words: Words
+) -> Reply:
+    if cell.revision != revision:
+        return NULL_ARRAY
+    held_bytes = budget.held_bytes
+    replies = run_steps(cell, steps, budget)
+    budget.add_bytes(held_bytes - budget.held_bytes)  # they count again as this step's reply
+    return replies
+
+
+def _join_guarded(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+    (reply,) = replies
+    return _join(budget, plans, reply) if isinstance(reply, list) else reply
+
+
+def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+    """Return the reply of EXEC. This runs the commands that have no keys."""
+    joined: list[Reply] = []
+    budget.release()  # the steps' replies count again as part of the joined ones
+    try:
+        with budget:
+            budget.check()
+            for reply in join_all(plans, replies):
+                budget.hold(reply)
+                budget.check()
+                joined.append(reply)
+    except OverBudget as excess:
+        steps = (step for plan in plans for step in plan.steps)
+        for step, reply in zip(steps, replies, strict=True):
+            if step.writes and not isinstance(reply, OverBudget):
+                return CommandError(
+                    f"UNKNOWN {excess.cause}, and may have changed some of its keys; read them,"
+                    " and send less at once"
+                )
+        return budget.excess
+    return joined

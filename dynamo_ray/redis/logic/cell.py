@@ -1,0 +1,229 @@
+"""A cell: one key's value and expiry, as the Redis commands on that key see and change them.
+
+A command is a pure function of a cell. It first runs on an *unread* cell. If it finishes without
+looking at the old value, as a plain SET does, the key need not be read. Otherwise the cell raises
+NeedsRead, and the command runs again on a cell that holds the result of a read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.exact.content import TIME, decode_content
+from dynamo_ray.core.messages.exact import Kind, if_absent_since
+from dynamo_ray.core.setting_changes import how_to_allow
+from dynamo_ray.core.settings import Limits
+from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own, is_own_with, may_be_own
+
+# If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
+MAX_SKEW_MS = 1000
+KEEP = -1
+"""The expiry argument that leaves the key's expiry unchanged."""
+UNREAD, READ, INSPECTED = range(3)
+
+
+class CommandError(Exception):
+    """An error reply. Its text begins with a Redis error code, such as ERR."""
+
+
+class Refusal(CommandError):
+    """An error for something that Redis would do. It cancels a whole script or transaction."""
+
+
+class Write(NamedTuple):
+    """An operation that changes an exact key. `expiry_ms` is a Unix time, 0 for never, or KEEP."""
+
+    kind: Kind
+    value: bytes | None = None
+    condition: int | None = None
+    expiry_ms: int = 0
+
+
+class NeedsRead(Exception):
+    """Raised if a command needs more of a key's state than its cell has.
+
+    `shortcut` is an operation with which the key's owners can run the whole command instead.
+    """
+
+    def __init__(self, shortcut: Write | None = None) -> None:
+        self.shortcut = shortcut
+
+
+def size_problem(limits: Limits, key: bytes, value_bytes: int) -> str:
+    """Return the error for a write that exceeds the cluster's limits, or "" if it does not."""
+    if not 0 < len(key) <= limits.key_bytes:
+        return (
+            f"ERR a key has 1 to {limits.key_bytes} bytes here, and this one has {len(key)};"
+            " use a prefix or a hash of it, or raise limits.key_bytes"
+        )
+    if value_bytes > limits.value_bytes:
+        return (
+            f"ERR string exceeds maximum allowed size of {limits.value_bytes} bytes;"
+            f" {how_to_allow('value_bytes', value_bytes)}"
+        )
+    return ""
+
+
+class Cell:
+    """The state of one key during a run of commands. A command that fails leaves it unchanged."""
+
+    __slots__ = (
+        "_condition",
+        "_expiry_ms",
+        "_has_new_expiry",
+        "_knowledge",
+        "_limits",
+        "_value",
+        "is_changed",
+        "key",
+        "now_ms",
+    )
+
+    def __init__(
+        self,
+        key: bytes,
+        limits: Limits,
+        now_ms: int,
+        value: bytes | None = None,
+        version: int | None = None,
+        left_ms: int = 0,
+    ) -> None:
+        """Create a cell from the result of a get, or an unread cell if `version` is None."""
+        self.key, self._limits, self.now_ms = key, limits, now_ms
+        self._knowledge = UNREAD if version is None else READ
+        self._value, self._condition = value, version
+        self._expiry_ms = now_ms + left_ms if left_ms else 0
+        self.is_changed = self._has_new_expiry = False
+
+    @classmethod
+    def inspected(
+        cls, key: bytes, limits: Limits, now_ms: int, content: bytes | None, left_ms: int
+    ) -> Cell:
+        """Create a cell from the result of an INSPECT."""
+        value, version, ttl_ms, since, *_ = decode_content(content or b"")
+        condition = if_absent_since(version) if value is None else version
+        cell = cls(key, limits, now_ms, value, condition, left_ms)
+        cell._knowledge = INSPECTED
+        recorded_ms = TIME.unpack_from(since)[0] + ttl_ms
+        if ttl_ms and abs(recorded_ms - cell._expiry_ms) <= MAX_SKEW_MS:
+            cell._expiry_ms = recorded_ms
+        return cell
+
+    def fields(self) -> tuple[Any, ...]:
+        """Return the plain values from which `from_fields` makes a copy, in another process."""
+        return self.key, self.now_ms, self._knowledge, self._condition, self.save()
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any], limits: Limits) -> Cell:
+        key, now_ms, knowledge, condition, saved = fields
+        cell = cls(key, limits, now_ms, None, condition)
+        cell._knowledge = knowledge
+        cell.restore(saved)
+        return cell
+
+    # ---- reading
+
+    def require_read(self) -> None:
+        if self._knowledge == UNREAD:
+            raise NeedsRead
+
+    @property
+    def value(self) -> bytes | None:
+        if self._knowledge == UNREAD and not self.is_changed:
+            raise NeedsRead
+        return self._value
+
+    @property
+    def size(self) -> int:
+        """The length of the value as far as it is known. This never asks for a read."""
+        return len(self._value or b"")
+
+    @property
+    def left_ms(self) -> int | None:
+        """The remaining lifetime, or None if the key has no expiry or no value."""
+        if self.value is None or not self._expiry_ms:
+            return None
+        return max(1, self._expiry_ms - self.now_ms)
+
+    @property
+    def expiry_ms(self) -> int | None:
+        """The Unix time in ms at which the value expires, or None as for `left_ms`."""
+        if self.left_ms is None:
+            return None
+        if self._knowledge != INSPECTED and not self._has_new_expiry:
+            raise NeedsRead  # a get gives it only to within a few ms
+        return self._expiry_ms
+
+    @property
+    def revision(self) -> int | None:
+        """A number that differs after every change of the key, or None if a change is pending."""
+        if self.is_changed:
+            return None
+        if self.value is None and self._knowledge != INSPECTED:
+            raise NeedsRead  # a get shows version 0 for every absent key
+        return self._condition
+
+    @property
+    def is_own(self) -> bool:
+        """True if dynamo_ray keeps the key for itself."""
+        return is_own(self.key) or (may_be_own(self.key) and is_own_with(self.key, self.value))
+
+    # ---- changing
+
+    def offer(self, shortcut: Write) -> None:
+        """If the cell is unread, stop the command and propose to run it as `shortcut` instead.
+
+        The command's reply is then the sum for an ADD, and otherwise 1 or 0: whether the
+        shortcut's condition was met.
+        """
+        self._check_owner()
+        if self._knowledge == UNREAD and not self.is_changed:
+            raise NeedsRead(shortcut)
+
+    def _check_owner(self) -> None:
+        if self.is_own:
+            raise Refusal(PROTECTED)
+
+    def check_size(self, value_bytes: int) -> None:
+        if problem := size_problem(self._limits, self.key, value_bytes):
+            raise Refusal(problem)
+
+    def put(self, value: bytes, expiry_ms: int = 0) -> None:
+        """Set the value and the expiry: a Unix time in ms, 0 for never, or KEEP."""
+        self.check_size(len(value))
+        self._check_owner()
+        if may_be_own(self.key) and is_own_with(self.key, value):
+            raise Refusal(PROTECTED)  # or the client could never delete it again
+        if expiry_ms == KEEP and self.value is not None:
+            self._value, self.is_changed = value, True
+        elif 0 < expiry_ms <= self.now_ms:
+            self.delete()
+        else:
+            self._value, self._expiry_ms = value, max(0, expiry_ms)
+            self.is_changed = self._has_new_expiry = True
+
+    def put_own(self, value: bytes, expiry_ms: int) -> None:
+        """Set a key that the Redis port itself keeps."""
+        self.check_size(len(value))
+        self._value, self._expiry_ms = value, expiry_ms
+        self.is_changed = self._has_new_expiry = True
+
+    def delete(self) -> None:
+        self._check_owner()
+        self._value, self._expiry_ms = None, 0
+        self.is_changed = self._has_new_expiry = True
+
+    def save(self) -> tuple[bytes | None, int, bool, bool]:
+        """Return a snapshot with which `restore` undoes later changes."""
+        return self._value, self._expiry_ms, self.is_changed, self._has_new_expiry
+
+    def restore(self, saved: tuple[bytes | None, int, bool, bool]) -> None:
+        self._value, self._expiry_ms, self.is_changed, self._has_new_expiry = saved
+
+    def write(self) -> Write:
+        """Return the operation that stores the changes if the key is still as it was read."""
+        if self._value is None:
+            return Write(Kind.DELETE, None, self._condition)
+        expiry_ms = self._expiry_ms if self._has_new_expiry else KEEP
+        return Write(Kind.SET, self._value, self._condition, expiry_ms)

@@ -1,0 +1,120 @@
+"""Steps and jobs: the units in which Redis commands run on a key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from dynamo_ray.redis.logic.budget import QUICK_BYTES, QUICK_WORDS, Budget, Cost, OverBudget
+from dynamo_ray.redis.logic.cell import Cell, CommandError, NeedsRead
+
+Words = Sequence[bytes]
+"""A command's name and arguments."""
+StepFunction = Callable[[Cell, Words], Any]
+
+
+class ClusterError(CommandError):
+    """The reply to a job that the key's owners have refused, or have not answered."""
+
+
+class InternalError(CommandError):
+    """The reply to a job in which a step raised the unexpected exception `bug`."""
+
+    def __init__(self, bug: Exception) -> None:
+        super().__init__("ERR internal error, without effect; report it with the coordinator's log")
+        self.bug = bug
+
+
+class Step(NamedTuple):
+    """The part of a command that concerns one key. `function(cell, words)` returns its reply."""
+
+    key: bytes
+    function: StepFunction
+    words: Words
+    writes: bool
+
+
+def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
+    """Run steps on a cell in order, and return their replies, which may be errors.
+
+    Raises NeedsRead or OverBudget.
+    """
+    replies: list[Any] = []
+    for _, function, words, _ in steps:
+        budget.check()
+        if cell.size > QUICK_BYTES or len(words) > QUICK_WORDS:
+            budget.check_slow()
+        try:
+            reply = function(cell, words)
+        except OverBudget:
+            raise
+        except CommandError as error:
+            reply = error.with_traceback(None)
+        budget.hold(reply)
+        replies.append(reply)
+    return replies
+
+
+class Job:
+    """The steps of one connection on one key, which take effect atomically."""
+
+    __slots__ = (
+        "_budget",
+        "_cost",
+        "_value_bytes",
+        "deadline",
+        "must_read",
+        "needs_cluster_time",
+        "replies",
+        "steps",
+        "to",
+        "tries",
+    )
+
+    def __init__(self, steps: Sequence[Step], budget: Budget, to: Any, deadline: float) -> None:
+        self._budget = budget
+        self._cost: Cost | None = None  # of the last run
+        self._value_bytes = 0  # of a large value that the last run has made
+        self.steps = steps
+        self.to = to
+        self.deadline = deadline
+        """The monotonic time after which no further attempt begins."""
+        self.replies: list[Any] = []
+        self.must_read = False
+        """True if the owners could not run the job's shortcut."""
+        self.needs_cluster_time = False
+        """True if the owners have refused an operation id of the job for its timestamp."""
+        self.tries = 0
+
+    def run(self, cell: Cell) -> None:
+        """Run the steps and set `replies`, or raise NeedsRead. Only the last run is charged."""
+        budget, saved, self.replies = self._budget, cell.save(), []
+        if self._cost is not None:
+            budget.refund(self._cost)
+        before, self._value_bytes = budget.cost, 0
+        try:
+            with budget:
+                self.replies = run_steps(cell, self.steps, budget)
+                if cell.size > QUICK_BYTES and cell.save()[0] is not saved[0]:
+                    # A few bytes, as of SETRANGE, can make a value that waits here to be written.
+                    budget.add_bytes(cell.size)
+                    budget.check_crowding()
+                    self._value_bytes = cell.size
+        except NeedsRead:
+            raise
+        except Exception as error:  # even a bug must not keep the key's other jobs waiting for ever
+            cell.restore(saved)
+            reply = budget.excess if isinstance(error, OverBudget) else InternalError(error)
+            self.replies = [reply] * len(self.steps)
+            budget.add_bytes(before[0] - budget.held_bytes)
+        finally:
+            after = budget.cost
+            self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
+
+    def end(self) -> None:
+        """Stop counting the value, once it has been written or dropped."""
+        if self._value_bytes:
+            self._budget.add_bytes(-self._value_bytes)
+
+    def fail(self, text: str) -> None:
+        self.replies = [ClusterError(text)] * len(self.steps)

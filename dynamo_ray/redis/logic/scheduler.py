@@ -1,0 +1,337 @@
+"""The state machine that runs the jobs of all Redis connections of a coordinator.
+
+    job that only reads ──────────────────────────────► get ─► run the steps ─────────────► replies
+    jobs that write a key ─► run on an unread cell ─┬─► write or shortcut ────────────────► replies
+              ▲                                     └─► get ─► run ─► conditional write ──► replies
+              └───────────────── the key has changed since the get ──────────┘
+
+Jobs that write a key take turns, and all that are waiting share the next turn. So a contended key
+costs one read and one write per turn, and this coordinator's clients never conflict with each
+other. A job is answered only when the write that includes it is acknowledged (rule
+conditional-commands).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from dynamo_ray.core.client.ids import CLIENT_BYTES, SET_BACK_MS, IdGenerator
+from dynamo_ray.core.exact.content import NO_ID
+from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.messages import Code, Failure, Refused
+from dynamo_ray.core.settings import Limits
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.redis.logic.batch_queues import Lane, Request, Row
+from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
+from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text, is_retried
+from dynamo_ray.redis.logic.jobs import Job
+
+MAX_JOBS_PER_TURN = 128
+MAX_SHORTCUTS = 3
+# The back-off of a retry doubles from PAUSE_S. The first retries after a conflict have none.
+PAUSE_S, MAX_PAUSE_S = 0.001, 0.05
+IMMEDIATE_RETRIES = 2
+
+
+class Ask(NamedTuple):
+    """Effect: pass `message` to the coordinator, and its reply to `Scheduler.on_reply`."""
+
+    request: Request
+    message: ClientExact
+
+
+class KeyQueue:
+    """The jobs that wait to write a key, and the number of rows that the current turn has left."""
+
+    __slots__ = ("jobs", "open_rows")
+
+    def __init__(self) -> None:
+        self.jobs: deque[Job] = deque()
+        self.open_rows = 0
+
+
+class Scheduler:
+    """Runs jobs on exact keys. Finished jobs are appended to `finished`, with their replies."""
+
+    def __init__(self, client_id: bytes, limits: Limits) -> None:
+        self.finished: list[Job] = []
+        self._client_id = client_id
+        self._limits = limits
+        self._gets, self._inspections = Lane(Kind.GET, limits), Lane(Kind.INSPECT, limits)
+        self._writes = Lane(Kind.SET, limits, IdGenerator(client_id))
+        # An id's timestamp also dates lifetimes and tombstones. So if one key demands another time,
+        # because some client's clock is wrong, only the ids for that key are adjusted.
+        self._adjusted = Lane(Kind.SET, limits, IdGenerator(bytes(~b & 0xFF for b in client_id)))
+        self._lanes = self._gets, self._inspections, self._writes, self._adjusted
+        self._readers: dict[bytes, list[Job]] = {}  # not yet in a lane
+        self._writers: dict[bytes, KeyQueue] = {}
+        self._with_invalid_key: list[Job] = []
+        self._due_keys: list[bytes] = []  # those whose next turn can begin
+        self._paused: list[tuple[float, Row]] = []
+        self._now, self._wall_ms = 0.0, 0
+
+    def add(self, job: Job, writes: bool) -> None:
+        """Queue a job. `writes` says whether any of its steps may change the key."""
+        key = job.steps[0].key
+        if not 0 < len(key) <= self._limits.key_bytes:
+            self._with_invalid_key.append(job)
+        elif not writes:
+            self._readers.setdefault(key, []).append(job)
+        else:
+            queue = self._writers.get(key)
+            if queue is None:
+                queue = self._writers[key] = KeyQueue()
+                self._due_keys.append(key)
+            queue.jobs.append(job)
+
+    def advance(self, now: float, wall_ms: int) -> list[Ask]:
+        """Return the requests to send now. Call it after other events, and at `wakes_at`."""
+        self._set_time(now, wall_ms)
+        while self._with_invalid_key:
+            # Such a key cannot exist, so reads find nothing, and the cell refuses writes.
+            job = self._with_invalid_key.pop()
+            cell = Cell.inspected(job.steps[0].key, self._limits, wall_ms, None, 0)
+            job.run(cell)
+            self.finished.append(job)
+        if self._paused:
+            due = [row for at, row in self._paused if at <= now]
+            self._paused = [one for one in self._paused if one[0] > now]
+            for row in due:
+                self._requeue(row)
+        gets = self._gets
+        if self._readers and gets.is_open(now):
+            gets.rows.extend(map(Row, self._readers, self._readers.values()))
+            self._readers = {}
+        asks: list[Ask] = []
+        while True:
+            while self._due_keys:
+                keys, self._due_keys = self._due_keys, []
+                for key in keys:
+                    self._begin_turn(key)
+            for lane in self._lanes:
+                while lane.rows and lane.is_open(now):
+                    asks += self._send(lane)
+            if not self._due_keys:
+                return asks
+
+    def wakes_at(self) -> float | None:
+        times: list[float | None] = [at for at, _ in self._paused]
+        for lane in self._lanes:
+            if lane.rows or (lane is self._gets and self._readers):
+                times.append(lane.opens_at)
+        return min((at for at in times if at is not None), default=None)
+
+    def on_reply(
+        self, request: Request, reply: ExactDone | Refused, now: float, wall_ms: int
+    ) -> None:
+        self._set_time(now, wall_ms)
+        lane, rows = request.lane, request.rows
+        failures: Sequence[Failure]
+        if isinstance(reply, Refused):
+            failures = [Failure(at, reply.code, 0, 0, reply.text) for at in range(len(rows))]
+            largest = 0
+        else:
+            failures = reply.failures
+            largest = max(map(len, filter(None, reply.values)), default=0)
+        codes = {failure.code for failure in failures}
+        lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now)
+        if request.generator is not None:
+            request.generator.end(request.ids)
+            if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
+                self._adjust_ids(request, reply)
+        for failure in failures:
+            self._on_failure(rows[failure.index], failure, lane.kind == Kind.SET)
+        if isinstance(reply, ExactDone):
+            self._on_results(request, reply)
+
+    def _set_time(self, now: float, wall_ms: int) -> None:
+        if wall_ms < self._wall_ms - SET_BACK_MS:
+            # One client's ids must not go back in time, so continue as another client.
+            seed = self._client_id + wall_ms.to_bytes(8, "big")
+            self._writes.ids = IdGenerator(blake2b(seed, digest_size=CLIENT_BYTES).digest())
+        self._now, self._wall_ms = now, wall_ms
+
+    # ---- turns
+
+    def _begin_turn(self, key: bytes) -> None:
+        queue = self._writers[key]
+        jobs = [queue.jobs.popleft() for _ in range(min(len(queue.jobs), MAX_JOBS_PER_TURN))]
+        rows: list[Row] = []
+        # One read and one write cost less than many shortcuts, as long as they meet no conflict.
+        prefers_read = len(jobs) > MAX_SHORTCUTS and not jobs[0].tries
+        for job in jobs:
+            row = self._without_read(key, job)
+            if row is None or (row.is_shortcut and prefers_read):
+                queue.open_rows = 1
+                self._gets.rows.append(Row(key, jobs, True))
+                return
+            rows.append(row)
+        queue.open_rows = len(rows)
+        for row in rows:
+            if row.write.kind == Kind.GET:  # the job was refused for its arguments alone
+                self._finish(row)
+            else:
+                self._queue_write(row)
+
+    def _without_read(self, key: bytes, job: Job) -> Row | None:
+        """Return a row that runs the job without a read of its key, or None if there is none."""
+        cell = Cell(key, self._limits, self._wall_ms)
+        try:
+            job.run(cell)
+        except NeedsRead as needed:
+            if needed.shortcut is None or job.must_read or len(job.steps) > 1:
+                return None
+            return Row(key, [job], True, needed.shortcut, is_shortcut=True)
+        return Row(key, [job], True, cell.write()) if cell.is_changed else Row(key, [job], True)
+
+    def _finish(self, row: Row) -> None:
+        self.finished += row.jobs
+        if row.holds_key:
+            self._release(row.key)
+
+    def _release(self, key: bytes) -> None:
+        queue = self._writers[key]
+        queue.open_rows -= 1
+        if queue.open_rows:
+            return
+        if queue.jobs:
+            self._due_keys.append(key)
+        else:
+            del self._writers[key]
+
+    # ---- requests
+
+    def _queue_write(self, row: Row) -> None:
+        is_adjusted = any(job.needs_cluster_time for job in row.jobs)
+        (self._adjusted if is_adjusted else self._writes).rows.append(row)
+
+    def _send(self, lane: Lane) -> list[Ask]:
+        rows, now = lane.take(), self._now
+        for row in [row for row in rows if row.jobs[0].deadline < now]:
+            if lane.kind == Kind.SET:  # its value may include the changes of the late jobs
+                rows.remove(row)
+                self._retry(row, OVERLOADED, is_immediate=True)
+            elif not self._drop_late(row, OVERLOADED):
+                rows.remove(row)
+        if not rows:
+            return []
+        request, keys, count = lane.begin(rows, now), [row.key for row in rows], len(rows)
+        if lane.ids is None:
+            nothing, ids = [None] * count, [b"" if lane.kind == Kind.GET else NO_ID] * count
+            message = ClientExact(
+                keys, [lane.kind.value] * count, nothing, nothing, [0] * count, ids
+            )
+            return [Ask(request, message)]
+        request.ids = lane.ids.begin(self._wall_ms, count)
+        kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
+        ttls_ms = [_ttl_ms(expiry_ms, self._wall_ms) if expiry_ms else 0 for expiry_ms in expiries]
+        fields = [*map(int, kinds)], values, conditions, ttls_ms, request.ids
+        return [Ask(request, ClientExact(keys, *fields, lane.ids.settled_ms))]
+
+    def _on_results(self, request: Request, reply: ExactDone) -> None:
+        kind, limits, wall_ms = request.lane.kind, self._limits, self._wall_ms
+        results = zip(
+            request.rows, reply.ends, reply.versions, reply.values, reply.left_ms, strict=True
+        )
+        failed = {request.rows[failure.index] for failure in reply.failures}
+        for row, end, version, value, left_ms in results:
+            if failed and row in failed:
+                continue
+            if kind == Kind.GET:
+                self._on_read(row, Cell(row.key, limits, wall_ms, value, version, left_ms))
+            elif kind == Kind.INSPECT:
+                self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
+            elif row.is_shortcut:
+                self._on_shortcut(row, end, version, value)
+            elif end == End.DONE:
+                self._finish(row)
+            else:
+                self._retry(row, CONTENDED, row.jobs[0].tries < IMMEDIATE_RETRIES)
+
+    def _on_read(self, row: Row, cell: Cell) -> None:
+        try:
+            for job in row.jobs:
+                job.run(cell)
+        except NeedsRead:  # the cell has been read, so it needs what only INSPECT shows
+            self._inspections.rows.append(row)
+            return
+        if cell.is_changed:
+            row.write = cell.write()
+            self._queue_write(row)
+        else:
+            self._finish(row)
+
+    def _on_shortcut(self, row: Row, end: int, version: int, value: Any) -> None:
+        (job,) = row.jobs
+        if end == End.DONE:
+            job.replies = [int(value) if row.write.kind == Kind.ADD else 1]
+        elif row.write.kind != Kind.ADD and not version:
+            job.replies = [0]
+        else:  # the command itself knows the right reply, which is usually an error
+            job.must_read = True
+            self._retry(row, OVERLOADED, is_immediate=True)
+            return
+        self._finish(row)
+
+    # ---- failures
+
+    def _adjust_ids(self, request: Request, reply: ExactDone) -> None:
+        assert self._adjusted.ids is not None
+        # Only a refusal of its own ids may set the generator back, or they would look settled.
+        self._adjusted.ids.learn(reply.clock, self._wall_ms, request.lane is self._adjusted)
+        for failure in reply.failures:
+            for job in request.rows[failure.index].jobs if failure.code == Code.EXPIRED else ():
+                job.needs_cluster_time = True
+
+    def _on_failure(self, row: Row, failure: Failure, is_write: bool) -> None:
+        text = error_text(failure, is_write)
+        if is_retried(failure, is_write):
+            self._retry(row, text, is_immediate=False)
+            return
+        for job in row.jobs:
+            job.fail(text)
+        self._finish(row)
+
+    def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
+        """Run the jobs of a row again from the start. The row must have had no effect."""
+        if not self._drop_late(row, error_if_late):
+            return
+        for job in row.jobs:
+            job.tries += 1
+        if is_immediate:
+            self._requeue(row)
+            return
+        # Deterministic jitter: different at each coordinator, reproducible in the simulator.
+        jitter = crc32(self._client_id + self._wall_ms.to_bytes(8, "big")) / 2**32
+        pause_s = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(row.jobs[0].tries, 10))
+        self._paused.append((self._now + pause_s * jitter, row))
+
+    def _drop_late(self, row: Row, text: str) -> bool:
+        """Fail the jobs of a row that are past their deadline. Return whether any job is left."""
+        late = [job for job in row.jobs if job.deadline < self._now]
+        for job in late:
+            job.fail(text)
+        if len(late) == len(row.jobs):
+            self._finish(row)
+            return False
+        self.finished += late
+        row.jobs = [job for job in row.jobs if job.deadline >= self._now]
+        return True
+
+    def _requeue(self, row: Row) -> None:
+        if row.holds_key:
+            self._writers[row.key].jobs.extendleft(reversed(row.jobs))
+            self._release(row.key)
+        else:
+            self._gets.rows.append(row)
+
+
+def _ttl_ms(expiry_ms: int, wall_ms: int) -> int:
+    if expiry_ms == KEEP:
+        return KEEP_TTL
+    ttl_ms = max(1, expiry_ms - wall_ms)
+    return ttl_ms + (ttl_ms == KEEP_TTL)

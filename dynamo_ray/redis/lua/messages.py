@@ -1,0 +1,96 @@
+"""The messages between a coordinator and its processes for scripts, which take turns to send.
+
+A message is a msgpack array. A Redis reply in it is None, an integer, bytes, a list of replies, or
+a map with the one field `ok` or `err`.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from enum import IntEnum, auto
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgpack
+
+from dynamo_ray.redis.logic.jobs import Words
+
+MAX_MEMORY_BYTES = 64 * 1024 * 1024  # of Lua's values
+CHUNK_BYTES = 64 * 1024
+NO_MEMORY_EXIT = 3  # the exit code of a worker whose script needs too much memory
+
+
+class Inputs(NamedTuple):
+    """All that a script and its commands can see."""
+
+    keys: Words
+    arguments: Words
+    may_write: bool
+    cell: Any
+    """The key's `Cell.fields()`, or None if the script has no key."""
+    key_bytes: int
+    value_bytes: int
+    wall_s: float
+
+
+class End(IntEnum):
+    """How a script has ended.
+
+    The request is (CPU time left, source, Inputs or None to only compile). The answer is (End, its
+    result, the key's `Cell.save()` if it has changed, CPU time used).
+    """
+
+    DONE = auto()  # with the script's reply
+    EXCEEDED = auto()
+    REFUSED = auto()  # with the text of the error
+    NEEDS_READ = auto()
+
+
+def installed_code() -> str:
+    """Return a hash of the files that decide what the messages and the commands mean."""
+    package, digest = Path(__file__).parents[2], sha256()
+    for pattern in ("redis/**/*.py", "redis/lua/*.lua", "core/release.py"):
+        for file in sorted(package.glob(pattern)):
+            digest.update(file.read_bytes())
+    return digest.hexdigest()
+
+
+LOADED_CODE = installed_code()
+
+
+class Channel:
+    """Messages on a socket. `on_silence` is called at each of its time-outs, and may raise."""
+
+    def __init__(
+        self, connected: socket.socket, on_silence: Callable[[], None] = lambda: None
+    ) -> None:
+        self.socket = connected
+        self._on_silence = on_silence
+        self._unpacker = msgpack.Unpacker(max_buffer_size=0)
+
+    def send(self, *message: Any) -> None:
+        rest = memoryview(msgpack.packb(message))
+        while rest:
+            try:
+                rest = rest[self.socket.send(rest) :]
+            except TimeoutError:
+                self._on_silence()
+
+    def receive(self) -> list[Any]:
+        """Wait for the next message. Raises ConnectionError if the other process has ended."""
+        received = 0
+        while (message := next(self._unpacker, None)) is None:
+            try:
+                chunk = self.socket.recv(CHUNK_BYTES)
+            except TimeoutError:
+                self._on_silence()
+                continue
+            if not chunk:
+                raise ConnectionResetError("the process has ended")
+            self._unpacker.feed(chunk)
+            received += len(chunk)
+        if received > 16 * CHUNK_BYTES:  # its buffer never shrinks
+            self._unpacker = msgpack.Unpacker(max_buffer_size=0)
+        return list(message)

@@ -1,0 +1,106 @@
+"""Runs a script in another process, on a copy of its key, and adopts the key's new state.
+
+A single call such as `string.find` can run for hours or overflow the C stack, and nothing can
+interrupt it. So Lua has a process of its own (lua_workers.py), which the kernel ends at its limits.
+The script's commands run there too, because a round trip costs as much as ten of them.
+"""
+
+from __future__ import annotations
+
+import logging
+import signal
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.settings import Limits
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.logic.budget import MAX_SCRIPT_S, Budget, OverBudget
+from dynamo_ray.redis.logic.cell import Cell, CommandError, NeedsRead, Refusal
+from dynamo_ray.redis.logic.jobs import Words
+from dynamo_ray.redis.lua import workers
+from dynamo_ray.redis.lua.messages import MAX_MEMORY_BYTES, NO_MEMORY_EXIT, End, Inputs
+from dynamo_ray.redis.lua.workers import WorkerEndedError
+from dynamo_ray.redis.replies import Reply, Status, text_of
+
+STOPPED = (
+    f"ERR the script, or those of its transaction, used more than {MAX_SCRIPT_S} s or"
+    f" {MAX_MEMORY_BYTES >> 20} MiB; move the work to the client"
+)
+NO_EFFECT = " (the script had no effect)"
+# How a worker ends if it runs out of time, of memory, or of its C stack.
+AT_A_LIMIT = -signal.SIGPROF, NO_MEMORY_EXIT, -signal.SIGSEGV, -signal.SIGBUS
+
+_log = logging.getLogger("dynamo_ray.redis")
+
+
+class Script(NamedTuple):
+    body: bytes
+    may_write: bool
+
+
+def check_syntax(source: bytes, budget: Budget) -> None:
+    """Raise CommandError if a script does not compile."""
+    if isinstance(problem := _outcome(source, None, budget)[0], CommandError):
+        raise problem
+
+
+def run(
+    script: Script, keys: Words, arguments: Words, cell: Cell | None, limits: Limits, budget: Budget
+) -> Reply:
+    """Run a script on the cell of its key, and return its reply. Raises NeedsRead or OverBudget.
+
+    As in Redis, the writes of a script that fails stay. But a script that exceeds a limit, or
+    uses something unsupported, is stopped without effect, and cannot catch that.
+    """
+    key = cell and cell.fields(), limits.key_bytes, limits.value_bytes
+    inputs = Inputs(keys, arguments, script.may_write, *key, runtime.wall_s())
+    try:
+        reply, changed = _outcome(script.body, inputs, budget)
+    except OverBudget:
+        raise
+    except Refusal as stop:
+        return CommandError(f"{stop}{NO_EFFECT}")
+    if cell is not None and changed is not None:
+        cell.restore(changed)
+    return reply
+
+
+def _outcome(source: bytes, inputs: Inputs | None, budget: Budget) -> tuple[Reply, Any]:
+    """Return the reply and the key's new state. Raises Refusal or NeedsRead if it was stopped."""
+    left_s = MAX_SCRIPT_S - budget.script_s
+    if left_s <= 0:
+        raise Refusal(STOPPED)
+    budget.check_slow()
+    with budget:
+        end, result, changed, cpu_s = _ask(left_s, source, inputs)
+        budget.add_script(cpu_s)
+        if end == End.DONE:
+            return _from_message(result), changed
+    if end == End.NEEDS_READ:
+        raise NeedsRead
+    raise Refusal(STOPPED if end == End.EXCEEDED else text_of(result, len(result)))
+
+
+def _ask(left_s: float, source: bytes, inputs: Inputs | None) -> list[Any]:
+    cause = ""
+    for _ in range(2):  # the process may have been killed while it was idle
+        try:
+            return workers.ask(left_s, source, inputs)
+        except (WorkerEndedError, OSError) as error:
+            if isinstance(error, WorkerEndedError) and error.code in AT_A_LIMIT:
+                return [End.EXCEEDED, None, None, left_s]
+            cause = str(error)
+            _log.warning("the process for Redis scripts has failed: %s", cause)
+            if not isinstance(error, (WorkerEndedError, ConnectionError)):
+                break
+    text = f"ERR the process for scripts has failed ({cause}); retry, and see the coordinator's log"
+    return [End.REFUSED, text.encode(), None, left_s]
+
+
+def _from_message(reply: Any) -> Reply:
+    if isinstance(reply, list):
+        return [*map(_from_message, reply)]
+    if not isinstance(reply, dict):
+        return reply
+    if b"ok" in reply:
+        return Status(reply[b"ok"])
+    return CommandError(text_of(reply[b"err"], len(reply[b"err"])))

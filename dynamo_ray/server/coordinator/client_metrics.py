@@ -1,0 +1,149 @@
+"""A coordinator's metrics of client requests: outcomes per key, and latencies per request.
+
+The fast path keeps its own counts, which `metrics()` adds to those of the slow path. Every reply is
+counted, so a request that the client retries is counted once per attempt.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import product
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.core.messages.exact import READS, ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
+from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
+from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.process import runtime
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.coordinator.fast_path import CoordinatorFastPath
+
+OK, DEGRADED, CONFLICT = "ok", "degraded", "conflict"
+REFUSED, FAILED, UNKNOWN, INVALID = "refused", "failed", "unknown", "invalid"
+# The outcome for each error code. Codes that are not listed count as FAILED.
+_OUTCOMES: dict[int, str] = {
+    Code.UNKNOWN: UNKNOWN,
+    **dict.fromkeys((Code.OVERLOADED, Code.EXPIRED, Code.NOT_READY), REFUSED),
+    **dict.fromkeys((Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL), REFUSED),
+    **dict.fromkeys((Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE), INVALID),
+    **dict.fromkeys((Code.TOO_MANY_SIBLINGS, Code.BAD_REQUEST, Code.TOO_LONG), INVALID),
+}
+_EXACT_OUTCOMES: dict[int, str] = {End.DONE: OK, End.REFUSED: CONFLICT, End.NO_NUMBER: INVALID}
+_EXACT: dict[int, str] = {kind: f"exact_{kind.name.lower()}" for kind in Kind}
+_EXACT |= {Kind.SET: "exact_put", Kind.EXPIRE: "exact_put", Kind.INSPECT: "exact_get"}
+# Export these counters as 0 from the start: Prometheus misses the first increment of a new series.
+_BASE_OPS = ("get", "put", "delete")
+_BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
+KEYS = "keys"  # one page of a key listing counts once, however many keys it has
+OPERATIONS = {ClientGet.KIND: "get", ClientPut.KIND: "put", ClientExact.KIND: _EXACT[Kind.GET]}
+"""The `op` label of each kind of request that the fast path serves."""
+_READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
+
+
+class ClientMetrics:
+    def __init__(self) -> None:
+        self._outcomes: Counter[tuple[str, str]] = Counter()
+        self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
+
+    def instrument(
+        self, message: Any, began: float, answer: Callable[[Any], Any]
+    ) -> Callable[[Any], None]:
+        """Wrap the reply callback `answer` so that it also records the request's metrics.
+
+        `message` is the request, and `began` is the monotonic time at which it arrived.
+        """
+        if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
+            return answer
+        return partial(self._on_reply, message, began, answer)
+
+    def _on_reply(
+        self, message: Any, began: float, answer: Callable[[Any], Any], reply: Any
+    ) -> None:
+        self._latencies[op_label(message)].observe(runtime.monotonic() - began)
+        instead, ends = answer(reply), self._outcomes
+        reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
+        if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
+            ends["get", OK] += len(reply.states)
+        elif isinstance(reply, PutDone) and not reply.failures:
+            deletes = message.values.count(None)
+            ends["put", OK] += len(message.values) - deletes
+            ends["delete", OK] += deletes
+        else:
+            for end in outcomes_of(message, reply):
+                ends[end] += 1
+
+    def on_too_long(self, op: str, key_count: int) -> None:
+        """Correct the metrics of the operation `op` after a reply turned out too long to send.
+
+        The request's `key_count` keys had been counted as successful, and now count as failed.
+        """
+        self._outcomes[op, OK] -= key_count
+        self._outcomes[op, _outcome(op, Code.TOO_LONG)] += key_count
+
+    def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
+        ends, took = self._outcomes.copy(), dict(self._latencies)
+        ends.update({(op, OK): keys for op, keys in fast_path_keys(front).items() if keys})
+        fast = front.stats() if front else ()
+        for op, (_, row) in zip(OPERATIONS.values(), fast, strict=False):
+            took[op] = took.get(op, Histogram()) + Histogram(*row)
+        rows = dict.fromkeys(
+            product(dict.fromkeys((*_BASE_OPS, *(op for op, _ in ends))), _BASE_OUTCOMES), 0
+        )
+        return {
+            "dynamo_operations_total": [[*what, count] for what, count in (rows | ends).items()],
+            "dynamo_request_seconds": [[op, one.to_row()] for op, one in took.items() if one.count],
+        }
+
+
+def fast_path_keys(front: CoordinatorFastPath | None) -> dict[str, int]:
+    """Return the number of keys that the fast path has answered, for each `op` label."""
+    keys = dict.fromkeys((*_BASE_OPS, *OPERATIONS.values()), 0)
+    if front is not None:
+        keys.update(zip(OPERATIONS.values(), (count for count, _ in front.stats()), strict=True))
+        keys["put"] -= front.deletes
+        keys["delete"] = front.deletes
+    return keys
+
+
+def op_label(message: Any) -> str:
+    """Return the `op` label, such as "get" or "put", for this request in the latency metrics."""
+    if isinstance(message, ClientExact):
+        return _EXACT[Kind.GET if READS.issuperset(message.kinds) else Kind.PUT]
+    if isinstance(message, ClientRange):
+        return KEYS
+    return "get" if isinstance(message, ClientGet) else "put"
+
+
+def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
+    ops = _ops(message)
+    ends = [OK] * len(ops)
+    if isinstance(reply, Refused):
+        ends = [_outcome(op, reply.code) for op in ops]
+    elif isinstance(reply, ExactDone):
+        ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.ends]
+    elif isinstance(reply, RangeDone):
+        ends = [FAILED if reply.incomplete else OK]
+    elif isinstance(reply, GetDone) and reply.degraded:
+        ends = [DEGRADED if flag else OK for flag in reply.flags]
+    for failure in getattr(reply, "failures", ()):
+        ends[failure.index] = _outcome(ops[failure.index], failure.code)
+    return zip(ops, ends, strict=True)
+
+
+def _ops(message: Any) -> list[str]:
+    if isinstance(message, ClientPut):
+        return ["delete" if one is None else "put" for one in message.values]
+    if isinstance(message, ClientExact):
+        return [_EXACT.get(kind, "exact_get") for kind in message.kinds]
+    if isinstance(message, ClientRange):
+        return [KEYS]
+    return ["get"] * len(message.keys)
+
+
+def _outcome(op: str, code: int) -> str:
+    outcome = _OUTCOMES.get(code, FAILED)
+    return FAILED if outcome == UNKNOWN and op in _READS else outcome

@@ -1,0 +1,117 @@
+"""Runs a coordinator's state machine: performs its effects and feeds the results back to it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
+
+from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToNode
+from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.messages import Code, Mint, Refused
+from dynamo_ray.process import runtime
+from dynamo_ray.server.member import Member, wall_ms
+from dynamo_ray.server.member_requests import ask, reading
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.errors import Failure
+
+STRAGGLER_S = 1.0
+FULL = Refused(Code.OVERLOADED, "the coordinator's queues to storage nodes are full; try again")
+
+
+class EffectRunner:
+    def __init__(
+        self, server: Member, machine: BaseCoordinator[Any], max_unsent: float = math.inf
+    ) -> None:
+        self._server = server
+        self.machine = machine
+        self._max_unsent = max_unsent
+        self._timer: asyncio.TimerHandle | None = None
+        self._wakes_at = math.inf
+
+    def ask(
+        self,
+        message: Any,
+        expires: float,
+        answer: Callable[[Any], None],
+        client: Hashable = None,
+        steps: TraceRecorder | None = None,
+    ) -> None:
+        begin, now = self.machine.on_request, runtime.monotonic()
+        self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
+
+    def on_suspicion(self, new: frozenset[bytes]) -> None:
+        suspected, now = self._server.detector.suspected, runtime.monotonic()
+        self.perform(self.machine.on_suspected(suspected, new, now, wall_ms()))
+
+    def on_ring(self, ring: Ring) -> None:
+        self.perform(self.machine.on_ring(ring, runtime.monotonic(), wall_ms()))
+
+    def on_exchanged(self, node: bytes) -> None:
+        self.perform(self.machine.on_exchanged(node, runtime.monotonic(), wall_ms()))
+
+    def on_tick(self, now: float) -> None:
+        self.perform(self.machine.on_tick(now, wall_ms()))
+
+    def perform(self, out: list[Out]) -> None:
+        for effect in out:
+            if isinstance(effect, ToNode):
+                self._send(effect)
+            elif isinstance(effect, ExchangeViews):
+                self._server.exchange(effect.node)
+            else:
+                effect.to(effect.message)
+        wakes_at = self.machine.wakes_at()
+        if wakes_at is not None and wakes_at < self._wakes_at:
+            self._wake_at(wakes_at)
+
+    def await_call(
+        self, connection: Connection, call: int, local_id: int, timeout_s: float
+    ) -> None:
+        """Wait for a node's reply to a request that the fast path has handed to the slow path.
+
+        `call` is the request's id on `connection`, and `local_id` is its id in the coordinator's
+        state machine, which receives the reply.
+        """
+        on_end = partial(self._on_end, local_id)
+        connection.await_call(call, reading(on_end), on_end, timeout_s + STRAGGLER_S)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._wakes_at = -math.inf
+
+    def _send(self, effect: ToNode) -> None:
+        peer = self._server.peers.get(effect.node)
+        on_end = partial(self._on_end, effect.call)
+        if isinstance(effect.message, Mint) and peer is not None and peer.connection is not None:
+            if peer.connection.unsent_bytes > self._max_unsent:
+                on_end(Failure.OVERLOADED)
+                return
+        ask(peer, effect.message, effect.epoch, effect.timeout_s, on_end, STRAGGLER_S)
+
+    def _on_end(self, call: int, answer: Any) -> None:
+        now = runtime.monotonic()
+        # A full send queue does not mean that the node is down, so treat it as a refusal.
+        if answer is Failure.OVERLOADED:
+            answer = FULL
+        if isinstance(answer, Failure):
+            self.perform(self.machine.on_failure(call, answer.maybe_received, now, wall_ms()))
+        else:
+            self.perform(self.machine.on_reply(call, answer, now, wall_ms()))
+
+    def _wake_at(self, wakes_at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._wakes_at = wakes_at
+        delay_s = max(0.0, wakes_at - runtime.monotonic())
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._wake)
+
+    def _wake(self) -> None:
+        self._wakes_at, self._timer = math.inf, None
+        now, silence_s = runtime.monotonic(), self._server.detector.silence_s
+        self.perform(self.machine.on_wake(now, wall_ms(), lambda node: silence_s(node, now)))

@@ -1,0 +1,131 @@
+"""Runs a coordinator in the client's process, and recreates it when it is out of date.
+
+A restart of the cluster can change all nodes' addresses at once, so no node is left to report the
+new ones. Therefore, when no node is reachable, the cluster is looked up again by name and a new
+coordinator is started. It takes over only if it reaches a node and the old one still does not. The
+old coordinator then gets time to finish its requests.
+
+It is also replaced once all nodes that it reaches have new settings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from dynamo_ray.core.membership.cluster_config import Charter, charter_from
+from dynamo_ray.core.membership.levels import agree_on_other_charter
+from dynamo_ray.core.messages.kinds import VIEW
+from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
+from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.wire.options import ignore
+
+POLL_S = 1.0
+DRAIN_S = 5.0
+_log = logging.getLogger("dynamo_ray.client")
+
+ChannelFactory = Callable[[], Awaitable[EmbeddedChannel | None]]
+
+
+class EmbeddedCoordinator(EmbeddedChannel):
+    def __init__(self, first: EmbeddedChannel, anew: ChannelFactory) -> None:
+        self._last = 0
+        self._use(first)
+        self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
+        self._draining: CoordinatorServer | None = None
+        self._closed = self._looking = False
+        self._on_view: Callable[[list[Any]], None] = ignore
+        self._new_charter: Charter | None = None
+        self._watching = asyncio.get_running_loop().create_task(self._watch())
+
+    def close(self) -> None:
+        """Close the embedded coordinator's connections, and stop checking that nodes answer."""
+        self._closed = True
+        super().close()
+        self._close_draining()
+        if not self._looking:
+            self._watching.cancel()
+
+    def follow_settings(self, on_view: Callable[[list[Any]], None]) -> None:
+        """Call `on_view` with the fields of VIEWED whenever the settings have changed."""
+        self._on_view = on_view
+
+    def _use(self, channel: EmbeddedChannel) -> None:
+        self.connection, self._server = channel.connection, channel._server
+
+    async def _watch(self) -> None:
+        while not self._closed:
+            await asyncio.sleep(POLL_S)
+            charter, self._new_charter = self._new_charter, None
+            if not _reaches_a_node(self._server):
+                await self._move()
+            elif charter is not None and charter != self._server.charter:
+                await self._adopt(charter)
+            else:
+                self._ask_for_new_charter()
+
+    def _ask_for_new_charter(self) -> None:
+        server = self._server
+        nodes = server.connected_nodes()
+        if agree_on_other_charter(nodes, server.charter.revision):
+            peer = server.peers[nodes[0].member]
+            peer.call(VIEW, (), self._on_charter, ignore, timeout_s=server.settings.times.peer_s)
+
+    def _on_charter(self, kind: int, fields: list[Any]) -> None:
+        with suppress(ValueError, TypeError, IndexError):  # a newer release's unknown settings
+            self._new_charter = charter_from(json.loads(fields[1]))
+
+    async def _adopt(self, charter: Charter) -> None:
+        old, self._looking = self._server, True
+        try:
+            found = await embedded_channel(charter, old._secrets, old.view)
+        finally:
+            self._looking = False
+        if self._closed or not _reaches_a_node(found._server):
+            found.close()
+        else:
+            await self._switch(found)
+
+    async def _move(self) -> None:
+        self._looking = True
+        try:
+            found = await self._reopen()
+        except Exception as error:
+            _log.debug("the cluster could not be looked up: %s", error)
+            return
+        finally:
+            self._looking = False
+        if found is None:
+            return
+        old, new = self._server, found._server
+        # A lookup during an outage can return old addresses or none, and the next one may be late.
+        if self._closed or _reaches_a_node(old) or not _reaches_a_node(new):
+            if not self._closed and new.charter.cluster_id == old.charter.cluster_id:
+                old.learn(new.view)
+            found.close()
+            return
+        await self._switch(found)
+
+    async def _switch(self, found: EmbeddedChannel) -> None:
+        self._draining = old = self._server
+        self.connection.connected = False
+        self._use(found)
+        if self._server.charter != old.charter:
+            self.call(VIEW, (), lambda _, fields: self._on_view(fields), ignore)
+        await asyncio.sleep(DRAIN_S)
+        while old.in_flight and self._server.charter != old.charter:
+            await asyncio.sleep(POLL_S)  # every request ends by its deadline
+        self._close_draining()
+
+    def _close_draining(self) -> None:
+        if self._draining is not None:
+            asyncio.get_running_loop().create_task(self._draining.close())
+            self._draining = None
+
+
+def _reaches_a_node(server: CoordinatorServer) -> bool:
+    return any(peer.connected for peer in server.peers.values())

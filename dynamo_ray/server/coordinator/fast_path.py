@@ -1,0 +1,471 @@
+"""The Python side of a coordinator's fast path, which serves simple requests in C.
+
+This module supplies the C code with routes and connections. The C code handles only the normal
+case. When a route changes, or a node's reply is late or unusual, the affected requests are handed
+over to the coordinator's state machine, which deals with slow and failed nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Hashable
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
+from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
+from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
+from dynamo_ray.core.coordination.fallback_to_python import (
+    Allowance,
+    FastPathRequest,
+    LeaseTotals,
+    SentCall,
+    SentCalls,
+)
+from dynamo_ray.core.coordination.routing import Route, stand_ins_of
+from dynamo_ray.core.messages.encoding import from_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Code,
+    GetDone,
+    Merge,
+    Merged,
+    PutDone,
+    Refused,
+)
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.native import compiled_coordinator
+from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.client_metrics import OPERATIONS
+from dynamo_ray.server.member import wall_ms
+from dynamo_ray.wire.errors import FrameError
+from dynamo_ray.wire.tick_alignment import until_next_tick
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.coordinator.server import CoordinatorServer
+    from dynamo_ray.wire.connections import Connection
+    from dynamo_ray.wire.event_loop import LeasingLoop
+
+# A message that the fast path sent to a node: (node index, kind, first key, call number, time of
+# the reply or 0 if still pending, reply payload).
+Message = tuple[int, int, bytes, int, float, bytes | None]
+_log = logging.getLogger("dynamo_ray.server")
+MERGED = Merged()
+MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
+# A request that no lease has started by then gets the usual admission at the next tick. A refusal
+# must arrive within the client's GRACE_S, however short the request's time-out is.
+MAX_BACKLOG_S = 0.12
+NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
+RESTART_S = 0.002  # the time between attempts to restart a backlog that no lease serves
+ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
+
+
+class CoordinatorFastPath:
+    def __init__(self, server: CoordinatorServer, compiled: Any) -> None:
+        self._server = server
+        self._compiled = compiled
+        self._indexes: dict[bytes, int] = {}
+        self._nodes: list[bytes] = []
+        self._connections: list[Connection | None] = []
+        self._slow: frozenset[bytes] = frozenset()  # as the C code knows them
+        self._has_routes = False
+        self._is_draining = False
+        self._checking: asyncio.Task[None] | None = None
+        self._restarting: asyncio.Task[None] | None = None
+        compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
+        compiled.recent_ms = RECENT_MS
+
+    @property
+    def in_flight(self) -> int:
+        return int(self._compiled.in_flight + self._compiled.waiting)
+
+    @property
+    def deletes(self) -> int:
+        """The number of deletes among the keys that `stats` counts as puts."""
+        return int(self._compiled.deletes)
+
+    def stats(self) -> tuple[Any, ...]:
+        """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
+
+        Each item is a pair: the number of keys served, and the data of a latency histogram.
+        """
+        stats: tuple[Any, ...] = self._compiled.stats()
+        return stats
+
+    def submit(
+        self,
+        message: ClientPut | ClientGet | ClientExact,
+        deadline: float,
+        answer: Callable[[Any], None],
+        client: Hashable,
+        now: float,
+    ) -> bool:
+        """Try to start a client's request on the fast path, and return whether it was started.
+
+        If so, `answer` is called with the reply. Otherwise the caller must use the slow path.
+        """
+        compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
+        if isinstance(message, ClientExact):
+            options, is_simple = RequestOptions(0, True), not any(message.kinds)
+        else:
+            options, is_simple = message.options, message.options.is_basic
+        reads = 0 if isinstance(message, ClientPut) else len(message.keys)
+        if not (
+            is_simple and machine.allows_fast_path(client, reads, now) and self.begin(now, wall)
+        ):
+            return False
+        begun = FastPathRequest(answer, message, message.KIND, client, deadline, now, wall)
+        if isinstance(message, ClientPut):
+            puts = message.contexts, message.put_ids, message.ttls_ms
+            columns = tuple(map(tuple, (message.keys, message.values, *puts)))
+        else:
+            columns = (tuple(message.keys),)
+        weight = compiled.submit(begun, columns, message.KIND, options.strict, options.quorum)
+        if weight:
+            weight = machine.weight_of(client, weight, reads)
+            begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
+            machine.on_begun(begun)
+        self.end()
+        return bool(weight)
+
+    def begin(self, now: float, wall_time_ms: int) -> bool:
+        """Start a batch of fast-path requests and return True. The caller must then call `end`.
+
+        Returns False, without starting a batch, while outdated routes are being discarded.
+        """
+        if self._is_draining:
+            return False
+        self._update_routes()
+        self._compiled.begin(now, wall_time_ms)
+        return True
+
+    def end(self) -> None:
+        """Finish a batch of fast-path requests: send the messages and replies that it produced.
+
+        Requests that the C code could not complete are passed to the slow path.
+        """
+        results = self._compiled.end()
+        if results is not None:
+            self._finish(results)
+
+    def lend(self) -> float | None:
+        """Begin a lease. Return the longest allowed time-out, or None to refuse the lease."""
+        if self._is_draining:
+            return None
+        self._update_routes()
+        return self._server.settings.times.timeout_max_s
+
+    def admit_guests(self, loop: LeasingLoop, local: Any) -> bool:
+        """Open the lease to requests of other threads on `local`. Return whether that worked."""
+        if self._compiled.unanswered or self.lend() is None:
+            return False
+        # Guests may read a reply late. For a ping, that would distort the node's clock reading.
+        idle = (one for one in self._connections if one is not None and one.is_idle)
+        links = tuple(one.link for one in idle if one.allows_threads)
+        return any(links) and loop.admit_guests(local, links, self.in_flight > 0)
+
+    def take_back(self, *by_kind: tuple[Any, ...]) -> None:
+        """End a lease, given the totals of the requests that it has begun and answered."""
+        gets, puts, exact = map(LeaseTotals._make, by_kind)
+        self._server.coordinator.on_lease_ended(gets, puts, exact)
+        self._server.requests += gets.requests + puts.requests + exact.requests
+        self.end()
+        while self._admit_waiting(0.0):
+            pass
+        self._watch_backlog()
+
+    def _admit_waiting(self, before: float) -> bool:
+        """Take a request from the backlog that needs Python or is older than `before`, if any."""
+        waiting = self._compiled.take_waiting(before)
+        if waiting is not None and waiting[0].connected:
+            call, kind, *fields = msgpack.unpackb(waiting[1])
+            server, now = self._server, runtime.monotonic()
+            if fields[0] <= 1000 * now:
+                answer = server.to(waiting[0], call)
+                server.answers.instrument(from_fields(kind, fields[1:]), now, answer)(NO_ROOM)
+            else:
+                server.on_message(waiting[0], call, kind, fields)
+        return waiting is not None
+
+    def _watch_backlog(self) -> None:
+        if self._compiled.waiting and not self._compiled.unanswered and self._restarting is None:
+            self._restarting = self._server.spawn(self._restart_backlog())
+
+    async def _restart_backlog(self) -> None:
+        """Admit waiting requests until one takes the fast path. Its replies begin a lease."""
+        try:
+            await asyncio.sleep(RESTART_S)
+            while not self._compiled.unanswered and self._admit_waiting(math.inf):
+                await asyncio.sleep(RESTART_S)
+        finally:
+            self._restarting = None
+
+    def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
+        answers, left = results
+        now = runtime.monotonic()
+        for act, some in ((self._hand_over, left), (self._answer, answers)):
+            for one in some:
+                try:
+                    act(now, *one)
+                except Exception:  # the remaining callers must still get their replies
+                    _log.exception("unexpected error while finishing a fast-path request")
+        self._watch_backlog()
+
+    def _hand_over(
+        self,
+        now: float,
+        begun: FastPathRequest,
+        is_answered: bool,
+        messages: list[Message],
+        payload: bytes | None,
+    ) -> None:
+        server, sent, message = self._server, self._sent_calls(messages), begun.message
+        if payload is not None:
+            _, kind, _, *fields = msgpack.unpackb(payload)
+            message = from_fields(kind, fields)
+        answer = server.answers.instrument(message, begun.began, begun.to)
+        begun = replace(begun, message=message, to=answer)
+        # Admission control counts the fast path's exact gets with the ordinary requests.
+        server.coordinator.on_handed_over(begun, is_answered)
+        runner = server.exact if begun.kind == ClientExact.KIND else server.ordinary
+        out, awaited = runner.machine.take_over(begun, is_answered, sent, now, wall_ms())
+        for effect, call in awaited:
+            connection = self._connections[self._indexes[effect.node]]
+            assert connection is not None
+            left_s = max(0.0, effect.timeout_s - (now - begun.began))
+            runner.await_call(connection, call.call, effect.call, left_s)
+        runner.perform(out)
+        if runner is server.exact:
+            server.ordinary.perform(server.coordinator.on_room(now, wall_ms()))
+
+    def _answer(
+        self,
+        now: float,
+        begun: FastPathRequest,
+        found: int,
+        keys: int,
+        done: bytes | tuple[Any, ...],
+    ) -> None:
+        # `done` is an encoded reply frame for a remote client, and otherwise the reply's fields.
+        if out := self._server.coordinator.on_answered(begun, found, keys, now):
+            self._server.ordinary.perform(out)
+        if type(done) is not bytes:
+            begun.to(ANSWERS[begun.kind](*done))
+            return
+        connection: Any = begun.client
+        try:
+            connection.reply_frame(done)
+        except FrameError as error:
+            self._server.answers.on_too_long(OPERATIONS[begun.kind], keys)
+            begun.to(Refused(Code.TOO_LONG, str(error)))
+
+    def _sent_calls(self, messages: list[Message]) -> SentCalls:
+        sent: SentCalls = {}
+        for index, kind, key, call, at, payload in messages:
+            reply = None
+            if at:
+                reply = MERGED if kind == Merge.KIND else _unpack(payload)
+            sent[self._nodes[index], kind, key] = SentCall(call, at, reply)
+        return sent
+
+    def forget(self) -> None:
+        """Discard the fast path's cached routes, and pass its pending requests to the slow path.
+
+        Call this whenever the ring, the connections or the set of suspected nodes changes.
+        """
+        if self._compiled.in_flight:
+            # Accept no new requests meanwhile. An in-process caller may send its next request as
+            # soon as it gets a reply, and that request would use the outdated routes.
+            self._is_draining = True
+            try:
+                self._compiled.hand_over()
+                self.end()
+            finally:
+                self._is_draining = False
+        self._has_routes = False
+
+    def on_tick(self, now: float) -> None:
+        tick_s = self._server.settings.times.tick_s
+        if self._compiled.in_flight:
+            self._compiled.hand_over_late(now, tick_s)
+            if self._checking is None:
+                self._compiled.hand_over_late_mints(now + tick_s)
+            self.end()
+        while self._admit_waiting(now - MAX_BACKLOG_S):
+            pass
+        self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
+        speculation = self._server.coordinator.speculation
+        for index, count, took_s in self._compiled.mint_latencies():
+            speculation.on_latencies(self._nodes[index], count, took_s)
+            self._connect(index)
+        if speculation.is_quick and self._checking is None:
+            self._checking = self._server.spawn(self._check_mints())
+
+    async def _check_mints(self) -> None:
+        try:
+            while self._server.coordinator.speculation.is_quick:
+                if self._compiled.in_flight:
+                    self._compiled.hand_over_late_mints(runtime.monotonic() + MINT_CHECK_S)
+                    self.end()
+                await asyncio.sleep(until_next_tick(MINT_CHECK_S))
+        finally:
+            self._checking = None
+
+    def update_patience(self, node: bytes) -> None:
+        """Give the C code the current time-outs for mints at `node`."""
+        if node in self._indexes:
+            self._connect(self._indexes[node])
+
+    def interceptor_for(self, connection: Connection) -> ClientFrames:
+        return ClientFrames(self, self._compiled, self._server, connection)
+
+    def _update_routes(self) -> None:
+        if not self._has_routes:
+            self._load_routes()
+        if (slow := self._server.coordinator.speculation.slow) is not self._slow:
+            changed, self._slow = slow ^ self._slow, slow
+            for node in changed:
+                self.update_patience(node)
+
+    def _load_routes(self) -> None:
+        server, compiled = self._server, self._compiled
+        routing = server.coordinator.routing
+        for node, peer in server.peers.items():
+            index = self._indexes.setdefault(node, len(self._indexes))
+            if index == len(self._nodes):
+                self._nodes.append(node)
+                self._connections.append(None)
+            self._connections[index] = connection = peer.connection
+            self._connect(index)
+            if connection is not None:
+                connection.interceptor = NodeFrames(self, compiled, index)
+        epochs = routing.ring.route_epochs
+        routes = tuple(map(self._encode_route, routing.routes, epochs))
+        compiled.set_routes(
+            tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
+        )
+        has_exact = server.exact_requests.has_quorum_reads
+        compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
+        compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
+        compiled.allows_absolute_ttl = server.allows_absolute_ttl
+        self._has_routes = True
+
+    def _connect(self, index: int) -> None:
+        node, connection = self._nodes[index], self._connections[index]
+        start_s, late_s = self._server.coordinator.speculation.patience_s(node)
+        link = None if connection is None else connection.link
+        self._compiled.connect(index, connection, start_s, late_s, link, node in self._slow)
+
+    def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
+        """Encode a route for `set_routes` (native/front_peers.c)."""
+        stand_ins = stand_ins_of(route)
+        nodes = (*route.healthy_owners, *stand_ins)
+        if not all(node in self._indexes for node in nodes):
+            return epoch, (), b""  # a new node has no connection yet, so use the slow path
+        return epoch, tuple(self._indexes[node] for node in nodes), b"".join(stand_ins.values())
+
+
+def _reads(kind: int, weight: int) -> int:
+    """Return how many keys a request reads, given the weight that C code has computed for it."""
+    return 0 if kind == ClientPut.KIND else weight // KEY_COST
+
+
+class ClientFrames:
+    in_order = True
+
+    def __init__(
+        self,
+        fast_path: CoordinatorFastPath,
+        compiled: Any,
+        server: CoordinatorServer,
+        connection: Connection,
+    ) -> None:
+        self.take = partial(compiled.submit_payload, self._admit)
+        self.take_frames = partial(compiled.submit_frames, self._admit)
+        self.end = compiled.end_chunk
+        self.lend, self.take_back = fast_path.lend, fast_path.take_back
+        self.admit_guests = fast_path.admit_guests
+        self._compiled = compiled
+        self._fast_path = fast_path
+        self._server = server
+        self._connection = connection
+        self._now = 0.0
+        self._wall_ms = 0
+
+    def begin(self, size: int) -> bool:
+        if self._server.leaving:
+            return False
+        self._now, self._wall_ms = runtime.monotonic(), wall_ms()
+        return self._fast_path.begin(self._now, self._wall_ms)
+
+    def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:
+        connection, now, expires = self._connection, self._now, expires_ms / 1000
+        machine = self._server.coordinator
+        if now >= expires or not machine.allows_fast_path(connection, _reads(kind, weight), now):
+            return None
+        deadline = min(expires, now + self._server.settings.times.timeout_max_s)
+        return self.report(call, kind, weight, deadline, now, self._wall_ms, False)
+
+    def report(
+        self,
+        call: int,
+        kind: int,
+        weight: int,
+        deadline: float,
+        began: float,
+        began_ms: int,
+        is_answered: bool,
+    ) -> FastPathRequest:
+        """Return the handle of a request that C code has begun, and count it as in progress."""
+        server, connection = self._server, self._connection
+        to = server.to(connection, call)
+        weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))
+        begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
+        if not is_answered:  # otherwise it is part of a lease's totals
+            server.coordinator.on_begun(begun)
+            server.requests += 1
+        return begun
+
+    def bind(self, link: Any) -> None:
+        link.bind(self._compiled, self, -1)
+
+    def allowance(self) -> Allowance:
+        if self._server.leaving:
+            return Allowance(0, 0, 0)
+        connection = self._connection
+        allowed = self._server.coordinator.allowance(connection, runtime.monotonic())
+        if allowed.reply_bytes > connection.max_frame_bytes:
+            return allowed._replace(reply_bytes=connection.max_frame_bytes)
+        return allowed
+
+
+class NodeFrames:
+    in_order = False  # replies may be processed in any order
+
+    def __init__(self, fast_path: CoordinatorFastPath, compiled: Any, index: int) -> None:
+        self.take = partial(compiled.take, index)
+        self.take_frames = partial(compiled.take_frames, index)
+        self.begin = compiled.begin_chunk
+        self.end = compiled.end_chunk
+        self._bound = compiled, fast_path, index
+
+    def bind(self, link: Any) -> None:
+        compiled, fast_path, index = self._bound
+        link.bind(compiled, fast_path, index)
+
+
+def _unpack(payload: bytes | None) -> Any:
+    _, kind, *fields = msgpack.unpackb(payload or b"")
+    return from_fields(kind, fields)
+
+
+def fast_path_for(server: CoordinatorServer) -> CoordinatorFastPath | None:
+    compiled = compiled_coordinator(server.coordinator.routing)
+    return None if compiled is None else CoordinatorFastPath(server, compiled)

@@ -1,0 +1,126 @@
+"""Serves prefix queries (key listings) at a coordinator, using core/scan/ranging.py.
+
+These queries bypass the state machine for gets and puts, but use the same connections to the nodes.
+They are read-only, so a client that gets no reply can simply retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
+from dynamo_ray.core.scan.listing import Unsupported
+from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
+from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
+from dynamo_ray.process import runtime
+from dynamo_ray.server.member import Member, wall_ms
+from dynamo_ray.server.member_requests import ask
+
+POLL_S = 0.01  # interval for checking whether the replies received so far suffice
+MIN_PAUSE_S = 0.005  # time for a node to exchange views
+SHARE = 0.7  # a query may use this share of the timeout; the rest is for sending the reply
+MAX_KEYS = 1000
+MAX_CONCURRENT = 4
+FULL = Refused(
+    Code.OVERLOADED, "the coordinator is busy with other queries that list keys; try again later"
+)
+# Refusal codes that carry information. Any other refusal is treated like a missing reply.
+REFUSAL_ANSWERS: dict[int, Answer] = {
+    Code.OTHER_EPOCH: EpochMismatch(),
+    Code.BAD_REQUEST: Unsupported(),
+}
+Pages = dict[bytes, Answer]  # by node
+
+
+class RangeRequests:
+    def __init__(self, server: Member) -> None:
+        self._server = server
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT)
+
+    def ask(self, message: ClientRange, expires: float, answer: Callable[[Any], None]) -> None:
+        copies = self._server.settings.n
+        if message.r > copies:
+            text = f"r={message.r} is too large: a key has only {copies} copies; use r <= {copies}"
+            answer(Refused(Code.BAD_REQUEST, text))
+            return
+        self._server.spawn(self._read_limited(message, expires, answer))
+
+    async def _read_limited(
+        self, message: ClientRange, expires: float, answer: Callable[[Any], None]
+    ) -> None:
+        # Limit the concurrency: if all queries ran at once, none would finish in time.
+        try:
+            async with asyncio.timeout(SHARE * max(0.0, expires - runtime.monotonic())):
+                await self._semaphore.acquire()
+        except TimeoutError:
+            answer(FULL)
+            return
+        try:
+            await self._read(message, expires, answer)
+        finally:
+            self._semaphore.release()
+
+    async def _read(
+        self, message: ClientRange, expires: float, answer: Callable[[Any], None]
+    ) -> None:
+        server, settings = self._server, self._server.settings
+        now = runtime.monotonic()
+        until = now + SHARE * (min(expires, now + settings.times.timeout_max_s) - now)
+        needed = settings.n // 2 + 1 if message.exact else message.r or settings.r
+        request = Range(message.prefix, message.after, min(message.most, MAX_KEYS), message.exact)
+        machine = PrefixListing(request, needed, wall_ms(), server.ring, server.detector.suspected)
+        effects: Sequence[Any] = machine.start()
+        while not isinstance(effects[0], KeyPage):
+            if runtime.monotonic() >= until:
+                effects = machine.on_late()
+            elif isinstance(effects[0], FetchView):
+                for node in effects[0].nodes:
+                    server.exchange(node)
+                await asyncio.sleep(max(MIN_PAUSE_S, effects[0].after_s))
+                effects = machine.on_ring(server.ring, server.detector.suspected)
+            else:
+                pages = await self._pages(request, effects, until, machine.has_quorum)
+                effects = machine.on_pages(pages)
+        span = effects[0]
+        answer(
+            RangeDone(
+                span.keys, span.end, span.last, needed, span.received, span.incomplete, span.old
+            )
+        )
+
+    async def _pages(
+        self,
+        request: Range,
+        pages: Sequence[RequestPage],
+        until: float,
+        has_quorum: Callable[[Pages], bool],
+    ) -> Pages:
+        ends = {ask.node: self._send(request, ask, until) for ask in pages}
+        waiting = set(ends.values())
+        while waiting and runtime.monotonic() < until:
+            _, waiting = await asyncio.wait(waiting, timeout=POLL_S)
+            if waiting and has_quorum({n: end.result() for n, end in ends.items() if end.done()}):
+                break
+            suspected = self._server.detector.suspected
+            waiting = {ends[n] for n in ends if ends[n] in waiting and n not in suspected}
+        return {node: end.result() if end.done() else None for node, end in ends.items()}
+
+    def _send(self, request: Range, page: RequestPage, until: float) -> asyncio.Future[Answer]:
+        ended: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+
+        def on_end(answer: Any) -> None:
+            if not ended.done():
+                ended.set_result(_to_page(answer))
+
+        peer = self._server.peers.get(page.node)
+        ask(peer, request, page.epoch, until - runtime.monotonic(), on_end)
+        return ended
+
+
+def _to_page(answer: Any) -> Answer:
+    if isinstance(answer, Refused):
+        return REFUSAL_ANSWERS.get(answer.code)
+    return answer if isinstance(answer, Ranged) else None

@@ -1,0 +1,377 @@
+"""The coordinator's server, which connects core/coordination/ to clients and storage nodes.
+
+Its only state is the requests in flight and caches. With client-driven coordination (Dynamo §6.4),
+the same class runs inside the client, listens on no port, and receives requests through `submit`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.exact_requests import ExactRequests
+from dynamo_ray.core.coordination.requests import RoutingContext
+from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.levels import (
+    FIRST_REVISION,
+    Level,
+    charter_bits,
+    published_charters,
+)
+from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.pool import (
+    RANDOM_BYTES,
+    find_leave_record,
+    leave_record,
+    refutation,
+)
+from dynamo_ray.core.messages.encoding import (
+    NEEDS_UPGRADE,
+    NO_KEEP_EXPIRY,
+    TOO_OLD,
+    BadMessageError,
+    from_fields,
+    to_fields,
+)
+from dynamo_ray.core.messages.exact import ClientExact, level_of
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    ClientTraced,
+    Code,
+    GetDone,
+    Refused,
+)
+from dynamo_ray.core.messages.ranges import ClientRange
+from dynamo_ray.core.messages.watches import ClientPoll
+from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.versions.context import ContextKeys
+from dynamo_ray.core.versions.expiry import has_absolute_ttl
+from dynamo_ray.first_seen.logic.messages import ClientClaim
+from dynamo_ray.first_seen.server import ClaimRequests
+from dynamo_ray.process import runtime
+from dynamo_ray.redis.port import RedisPort
+from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
+from dynamo_ray.server.coordinator.effects import EffectRunner
+from dynamo_ray.server.coordinator.fast_path import ClientFrames, fast_path_for
+from dynamo_ray.server.coordinator.range_requests import RangeRequests
+from dynamo_ray.server.coordinator.tracing import ask_traced
+from dynamo_ray.server.coordinator.watches import WatchRunner
+from dynamo_ray.server.feature_levels import FeatureNegotiation
+from dynamo_ray.server.member import Member, reply_to, wall_ms
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.handshake import Identity
+
+# Grace period at shutdown, in which clients learn of it and switch to another coordinator.
+GRACE_S = 0.3
+LEAVE_POLL_S = 0.01
+MIXED_SETTINGS = "members run with different settings; if a change was interrupted, run it again"
+SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
+
+
+class CoordinatorServer(Member):
+    def __init__(self, charter: Charter, secrets: list[bytes], me: bytes, view: View) -> None:
+        super().__init__(charter, secrets, me, view)
+        settings, contexts = charter.settings, ContextKeys(charter.cluster_id, secrets)
+        routing = RoutingContext(self.ring, settings, contexts)
+        self.coordinator = Coordinator(routing)
+        self.exact_requests = ExactRequests(routing)
+        # Each mint is followed by N-1 merges. So mints may fill only 1/N of a send queue, which
+        # leaves space for the remaining messages of the requests in flight.
+        self.ordinary = EffectRunner(
+            self, self.coordinator, settings.limits.queued_bytes // settings.n
+        )
+        self.exact = EffectRunner(self, self.exact_requests)
+        self.claims = ClaimRequests(self.ask, settings)
+        self._features = FeatureNegotiation(self)
+        self._ranges = RangeRequests(self)
+        self.watches = WatchRunner(self)
+        self.requests = 0
+        self.answers = ClientMetrics()
+        self.leaving = False
+        self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
+        self.redis: RedisPort | None = None
+        self.nodes_support_redis = self._nodes_watch = self.allows_absolute_ttl = False
+        self._fast_path = fast_path_for(self)
+        self._check_level()
+
+    def serve_redis(self, port: int | None) -> None:
+        """Serve Redis clients on `port`, or stop serving them if it is None."""
+        if port is not None and not self.leaving:
+            self.redis = self.redis or RedisPort(self, self._secrets)
+            self.redis.open(port)
+        elif self.redis is not None:
+            self.redis.close()
+
+    def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
+        """Handle a client's request, and send the reply on `connection`.
+
+        `fields` holds the request's deadline, in this process's monotonic ms, and then its body.
+        """
+        # A request that arrives through a Ray call has no real Connection.
+        client = connection if isinstance(connection, Connection) else None
+        self.submit(kind, fields, self.to(connection, call), client)
+
+    def on_open(self, connection: Connection) -> None:
+        connection.interceptor = self.interceptor_for(connection)
+
+    def interceptor_for(self, connection: Any) -> ClientFrames | None:
+        return None if self._fast_path is None else self._fast_path.interceptor_for(connection)
+
+    def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
+        """Return a callback that sends the reply to request number `call` on `connection`."""
+        return partial(_answer, connection, call)
+
+    def submit(
+        self,
+        kind: int,
+        fields: Sequence[Any],
+        answer: Callable[[Any], None],
+        client: Hashable = None,
+    ) -> None:
+        """Decode and start a client's request, and call `answer` once with the reply."""
+        try:
+            expires_ms, *body = fields
+            message = from_fields(kind, body)
+            expires = expires_ms / 1000
+        except (BadMessageError, TypeError, ValueError) as error:
+            answer(Refused(Code.BAD_REQUEST, str(error)))
+            return
+        if isinstance(message, ClientPoll):
+            self._poll(message, answer, client)
+        else:
+            self.ask(message, expires, answer, client)
+
+    def _poll(self, poll: ClientPoll, answer: Callable[[Any], None], client: Hashable) -> None:
+        if self.leaving or self._closing:
+            answer(SHUTTING_DOWN)
+        elif not self._nodes_watch:
+            answer(NEEDS_UPGRADE)
+        else:  # a call through Ray is not held, because it occupies one of the actor's threads
+            self.watches.ask(poll, answer, may_hold=client is not None)
+
+    def ask(
+        self,
+        message: Any,
+        expires: float,
+        answer: Callable[[Any], None],
+        client: Hashable = None,
+    ) -> None:
+        """Start a client's request, and call `answer` with the reply by the deadline `expires`.
+
+        `expires` is a monotonic time. `client` identifies the sender, for fairness among clients.
+        """
+        self.requests += 1
+        now, fast_path = runtime.monotonic(), self._fast_path
+        if self.leaving:
+            self.answers.instrument(message, now, answer)(SHUTTING_DOWN)
+            return
+        has_keys = isinstance(message, ClientPut | ClientGet | ClientExact)
+        if fast_path is not None and now < expires and has_keys:
+            deadline = min(expires, now + self.settings.times.timeout_max_s)
+            if fast_path.submit(message, deadline, answer, client, now):
+                return
+        if isinstance(message, ClientTraced):
+            ask_traced(self, message, expires, answer, client)
+            return
+        answer = self.answers.instrument(message, now, answer)
+        if isinstance(message, ClientRange):
+            self._ranges.ask(message, expires, answer)
+        elif isinstance(message, ClientClaim):
+            self.claims.ask(message, expires, answer)
+        else:
+            self.start(message, expires, answer, client)
+
+    def start(
+        self,
+        message: Any,
+        expires: float,
+        answer: Callable[[Any], None],
+        client: Hashable = None,
+        steps: TraceRecorder | None = None,
+    ) -> None:
+        is_exact, levels = isinstance(message, ClientExact), self._features
+        later = level_of(message.kinds) if is_exact else 0
+        if is_exact and levels.is_missing(Level.EXACT):
+            answer(TOO_OLD)
+        elif later and levels.is_missing(Level(later)):
+            answer(NEEDS_UPGRADE)
+        elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not self.allows_absolute_ttl:
+            answer(NO_KEEP_EXPIRY)
+        else:
+            runner = self.exact if is_exact else self.ordinary
+            runner.ask(message, expires, answer, client, steps)
+
+    def _on_up(self, node: bytes) -> None:
+        super()._on_up(node)
+        self._reset_fast_path()
+
+    def _on_heard(self, node: bytes, at: float) -> None:
+        super()._on_heard(node, at)
+        speculation, peer = self.coordinator.speculation, self.peers.get(node)
+        if speculation.is_quick and peer is not None and (took_s := peer.round_trip_s) is not None:
+            speculation.on_round_trip(node, took_s)
+            if self._fast_path is not None:
+                self._fast_path.update_patience(node)
+
+    def on_suspicion(self, new: frozenset[bytes]) -> None:
+        self._reset_fast_path()
+        self.ordinary.on_suspicion(new)
+        self.exact.on_suspicion(new)
+        self.watches.on_suspicion()
+
+    def on_view(self, ring_changed: bool) -> None:
+        """Apply a changed view. Stop accepting requests if it says this coordinator has left."""
+        self._check_level()
+        if ring_changed:
+            self._reset_fast_path()
+            self.exact.on_ring(self.ring)
+            self.ordinary.on_ring(self.ring)
+        leave_record = (
+            find_leave_record(self.record.name, self.view) if self.record is not None else None
+        )
+        if self.record is None or leave_record is None:
+            return
+        if leave_record.member == self.me:
+            self.leaving = True
+            self.serve_redis(None)
+            self.watches.stop()
+        else:
+            # The notice is from an earlier process of this name, so publish a newer record.
+            self.record = refutation(
+                self.record, leave_record, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
+            )
+            self.placement = self.placement.learn(View().with_records([self.record]))
+
+    def on_gossip_done(self, node: bytes, view: View | None) -> None:
+        """Retry the requests that `node` had refused because its epoch differed from ours.
+
+        Called after this coordinator has exchanged views with `node`, so the epochs should match.
+        """
+        self.ordinary.on_exchanged(node)
+        self.exact.on_exchanged(node)
+
+    def on_tick(self) -> None:
+        now = runtime.monotonic()
+        if self._fast_path is not None:
+            self._fast_path.on_tick(now)
+        self.ordinary.on_tick(now)
+        self.exact.on_tick(now)
+        self.watches.on_tick(now)
+        self._features.on_tick()
+        self.claims.on_tick(now)
+        if self.redis is not None:
+            self.redis.server.on_tick(now)
+
+    async def leave(self, timeout_s: float) -> None:
+        """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
+        if self.redis is not None:
+            await self.redis.drain(timeout_s / 2)
+        self.leaving = True
+        if self.record is not None:
+            self.learn(View().with_records([leave_record(self.record, wall_ms())]))
+        loop = asyncio.get_running_loop()
+        begun = loop.time()
+        while self.in_flight and loop.time() < begun + timeout_s:
+            await asyncio.sleep(LEAVE_POLL_S)
+        await asyncio.sleep(min(timeout_s, begun + GRACE_S - loop.time()))
+
+    async def close(self) -> None:
+        """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
+        if self.redis is not None:
+            self.redis.close()
+            self.redis.server.store.close()
+        self._reset_fast_path()
+        self.ordinary.close()
+        self.exact.close()
+        self.watches.stop()
+        await super().close()
+        # Expire all requests: the first tick answers the callers, the second ends follow-up work.
+        for _ in range(2):
+            self.ordinary.on_tick(math.inf)
+        self.exact.on_tick(math.inf)
+
+    def summary(self) -> dict[str, Any]:
+        known = super().summary()
+        known["pid"] = runtime.process_id()
+        known["lane"] = "Python" if self._fast_path is None else "native"
+        known["requests"] = self.requests
+        known["in_flight"] = self.in_flight
+        known["late_replies"] = self.coordinator.late_replies
+        known["missed"] = self.coordinator.missed.to_dict()
+        known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
+        if published_charters(self.connected_nodes()) - {charter_bits(self.charter.revision)}:
+            known["advice"].append(MIXED_SETTINGS)
+        return known | self.extra_status() | (self.redis.status() if self.redis else {})
+
+    def metrics(self) -> dict[str, Rows]:
+        machine = self.coordinator
+        return {
+            **super().metrics(),
+            **self.answers.metrics(self._fast_path),
+            "dynamo_fast_path_operations_total": [
+                [*row] for row in fast_path_keys(self._fast_path).items()
+            ],
+            **(self.redis.server.metrics() if self.redis else {}),
+            "dynamo_watched_keys": [[self.watches.machine.count]],
+            "dynamo_read_repairs_total": [[machine.repaired]],
+            "dynamo_first_seen_index_bytes": [[self.claims.cache.size]],
+            "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
+        }
+
+    def _check_level(self) -> None:
+        self.nodes_support_redis = self._features.nodes_support(Level.REDIS)
+        self._nodes_watch = self._features.nodes_support(Level.MORE_EXACT)
+        features = self._features
+        levels = features.nodes_support(Level.QUORUM_READS), features.all_support(Level.ENDS)
+        if levels != (self.exact_requests.has_quorum_reads, self.allows_absolute_ttl):
+            self._reset_fast_path()
+            self.exact_requests.has_quorum_reads, self.allows_absolute_ttl = levels
+
+    def _reset_fast_path(self) -> None:
+        if self._fast_path is not None:
+            self._fast_path.forget()
+
+    @property
+    def in_flight(self) -> int:
+        fast = self._fast_path.in_flight if self._fast_path else 0
+        return self.coordinator.in_flight + self.exact_requests.in_flight + fast
+
+
+def _answer(connection: Any, call: int, message: Any) -> Refused | None:
+    is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
+    if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
+        message = replace(message, degraded=True)
+    return reply_to(connection, call, message.KIND, to_fields(message))
+
+
+async def open_coordinator(
+    charter: Charter,
+    secrets: list[bytes],
+    name: str,
+    host: str,
+    view: View,
+    port: int = 0,
+    zone: str = "",
+    machine: str = "",
+) -> CoordinatorServer:
+    """Start a coordinator. `zone` and `machine` tell clients which storage nodes are beside it."""
+    me, incarnation = (
+        runtime.random_bytes(8),
+        wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),
+    )
+    server = CoordinatorServer(charter, secrets, me, view)
+    identity = Identity(charter.cluster_id, me, incarnation)
+    # Connect before listening: an unconnected node looks failed, so a retried put that this node
+    # has already minted would be minted a second time elsewhere.
+    await server.wait_for_nodes(charter.settings.times.suspect_s)
+    host, port = await server.open(host, port, identity)
+    record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)
+    server.join(replace(record, zone=zone, machine=machine))
+    return server

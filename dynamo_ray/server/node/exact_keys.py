@@ -1,0 +1,138 @@
+"""Connects a node's state machine for exact keys to the network and the register store.
+
+Paxos is safe only if a node remembers its votes, or knows that it has lost them. So a vote is sent
+only after it has been fsynced. Before its first vote, the node also creates the marker file VOTED.
+If that file exists at startup but the registers do not, the node knows that it lost votes.
+"""
+
+# Votes also count as lost if the file with the node's saved view is missing. Without that file, the
+# node could vote for a slot that it has already given to another node (rule one-vote-history).
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.repair import Copied, Copy
+from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.core.node.census import Census, scan_registers
+from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
+from dynamo_ray.server.member import monotonic_ms, wall_ms
+from dynamo_ray.server.node.register_store import RegisterStore
+from dynamo_ray.storage.errors import StorageError
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.node.server import NodeServer
+
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class ExactKeyDriver:
+    def __init__(self, server: NodeServer, registers: RegisterStore) -> None:
+        self._server = server
+        self._registers = registers
+        self._census = Census(registers.maps, scan_registers)
+        registers.on_synced, registers.on_failed = self._on_synced, self._on_failed
+        registers.on_logged = self._on_logged
+        self._has_marker = not registers.is_new
+        self._is_marking = self._has_begun = False
+        self._waiting: list[PersistVotes] = []
+        """Records with votes, held back until the directory has the marker that votes exist."""
+        self._synced = 0
+        self._has_lost_view = not registers.is_new and not server.storage.had_view
+        self.owner: ExactOwner | None = None
+        """The state machine for exact keys, or None until this node starts voting."""
+        self.blocks_view_save = False
+        """True if saving the view must wait until a loss of votes has been recorded on disk."""
+
+    def begin(self) -> None:
+        server, registers = self._server, self._registers
+        placement, doubted_partitions = server.placement, registers.doubted
+        if self._has_lost_view:
+            doubted_partitions = frozenset(range(placement.ring.partitions))
+        self.owner = ExactOwner(server.me, server.settings, placement, registers.maps)
+        self.owner.acceptor.wall_offset_ms = wall_ms() - monotonic_ms()
+        begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
+        self.blocks_view_save = self._has_lost_view and bool(begun)
+        server.node.begin_exact(self.owner)
+        if server.incarnation:
+            self.owner.on_incarnation(server.incarnation)
+        server.perform(begun)
+
+    def persist(self, record: PersistVotes) -> None:
+        # Per-partition records hold no votes, so they can be logged before the marker exists.
+        has_votes = any(key != META_KEY for key in record.keys)
+        if self._has_marker or not (has_votes or self._waiting):
+            self._has_begun = True
+            self._registers.persist([record])
+            return
+        self._waiting.append(record)
+        if not self._has_begun:
+            self._ensure_marker()
+
+    def page(self, requester: Any, request: Copy) -> list[Reply]:
+        """Answer a request to copy a partition's exact keys with one page of registers.
+
+        Returns the effect that sends the page to `requester`.
+        """
+        if self.owner is None:  # the empty page is complete only if the node has never voted
+            return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]
+        return page(self.owner, requester, request)
+
+    def on_tick(self) -> None:
+        if self._has_marker:
+            self._registers.on_tick()
+
+    def status(self) -> dict[str, Any]:
+        without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
+        live = self._census.count(wall_ms()).status()
+        return {"exact": {**self._registers.status(), **live, "without_votes": without}}
+
+    @property
+    def fsyncs(self) -> Histogram:
+        return self._registers.fsyncs
+
+    async def close(self) -> None:
+        await self._registers.close()
+
+    def _on_synced(self, position: int) -> None:
+        self.blocks_view_save, self._synced = False, position
+        if self._has_marker:
+            self._server.perform(self._server.node.on_votes_synced(position))
+        else:
+            self._ensure_marker()
+
+    def _on_logged(self, size: int) -> None:
+        if self._server.incarnation:  # before that, the node is still starting
+            self._server.housekeeping.on_logged(size)
+
+    def _ensure_marker(self) -> None:
+        if not self._is_marking:
+            self._is_marking = True
+            self._server.spawn(self._write_marker())
+
+    async def _write_marker(self) -> None:
+        storage, registers = self._server.storage, self._registers
+        try:
+            is_saved = await asyncio.to_thread(storage.persist_view, self._server.view)
+            self._has_marker = is_saved and await registers.begin_queued()
+        except StorageError as error:
+            _log.error("cannot start voting on exact keys, will retry: %s", error)
+        finally:
+            self._is_marking = False
+        if not self._has_marker:
+            self._on_failed(cut_back=True)
+            return
+        registers.persist(self._waiting)
+        self._waiting = []
+        if self._synced:
+            self._server.perform(self._server.node.on_votes_synced(self._synced))
+
+    def _on_failed(self, cut_back: bool) -> None:
+        self._waiting, self._synced, self._has_begun = [], 0, False
+        self._server.perform(self._server.node.on_votes_failed(cut_back))

@@ -1,0 +1,166 @@
+"""Monitors a storage node's memory and disk usage, takes snapshots, and truncates the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.core.node.memory import estimate_memory
+from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
+from dynamo_ray.core.node.trend import Trend
+from dynamo_ray.process import runtime
+from dynamo_ray.server.host import MemoryBudget, resident
+from dynamo_ray.server.node.snapshots import NodeSnapshotTask
+from dynamo_ray.storage.errors import StorageError
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.node.server import NodeServer
+
+# Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
+CHECK_EVERY_S = 1.0
+# Delay before a failed snapshot is retried.
+RETRY_S = 5.0
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class Housekeeping:
+    def __init__(self, server: NodeServer, budget: MemoryBudget) -> None:
+        self.space: DiskSpace | None = None
+        self._server = server
+        self._budget = budget
+        self._trend = Trend()
+        self._now_s = self._retry_at_s = self._next_check_s = 0.0
+        self._trusted_bytes = 0
+        self._running: asyncio.Future[dict[str, Any]] | None = None
+        self._last: dict[str, Any] = {}
+        self._truncating = False
+        self._logged_shortage = ""
+
+    @property
+    def is_tight(self) -> bool:
+        return self.space is not None and self.space.is_tight
+
+    @property
+    def trusted_bytes(self) -> int:
+        """How many bytes the node may log before it must check its memory and disk again."""
+        return max(0, self._trusted_bytes)
+
+    def on_logged(self, size: int) -> None:
+        self._trusted_bytes -= size
+        if self._trusted_bytes < 0:
+            self._next_check_s = 0.0
+            self.on_tick(asyncio.get_running_loop().time())
+
+    def on_tick(self, now_s: float) -> None:
+        storage = self._server.storage
+        if now_s >= self._next_check_s or not self._server.node.admission.has_capacity:
+            self.check_usage(now_s)
+        if self._running is not None or self._truncating:
+            return
+        if now_s >= self._retry_at_s and storage.wants_snapshot(self.space):
+            self.snapshot()
+        elif storage.needs_truncation or (self.is_tight and storage.has_covered):
+            self._truncating = True
+            self._server.spawn(self._truncate())
+
+    def check_usage(self, now_s: float) -> None:
+        self._next_check_s = now_s + CHECK_EVERY_S
+        server, admission = self._server, self._server.node.admission
+        replica, nodes = server.node.replica, self._nodes_on_host()
+        count = estimate_memory(replica, server.node.exact) + self._budget.own
+        admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
+        replica.puts.limit(admission.memory.max_put_ids)
+        is_snapshotting = self._running is not None
+        self.space = server.storage.space(snapshot_bytes(replica), nodes, is_snapshotting)
+        admission.disk.on_sample(self.space)
+        self._trusted_bytes = admission.recheck_bytes
+        self._now_s = now_s
+        self._trend.on_sample(now_s, admission.memory.used)
+        if admission.shortage != self._logged_shortage:
+            self._logged_shortage = admission.shortage
+            _log.warning("%s", self._shortage_message(admission.shortage))
+
+    def snapshot(self) -> asyncio.Future[dict[str, Any]]:
+        """Start a snapshot unless one is running, and return a future for its statistics.
+
+        If the snapshot fails, the result is `{"problem": error message}`.
+        """
+        if self._running is None:
+            self._running = asyncio.get_running_loop().create_future()
+            self._server.spawn(self._take_snapshot(self._running))
+        return asyncio.shield(self._running)
+
+    async def truncate_log(self) -> None:
+        """Delete the log segments whose data is already in the last snapshot."""
+        server = self._server
+        try:
+            if self.is_tight:
+                puts = server.node.replica.puts.all()
+                await server.run_on_writer(server.storage.release_log, puts)
+            else:
+                await server.run_on_writer(server.storage.cut_log)
+        except StorageError as error:
+            _log.warning("old log segments could not be deleted: %s", error)
+
+    async def close(self) -> None:
+        if self._running is not None:
+            await asyncio.wait([self._running])
+
+    def status(self) -> dict[str, Any]:
+        admission, space = self._server.node.admission, self.space
+        memory = admission.memory
+        time_left_s = self._trend.time_left_s(self._now_s, memory.used, memory.bound)
+        report: dict[str, Any] = {
+            "lacks": admission.shortage,
+            "memory": {
+                "used": memory.used,
+                "bound": memory.bound,
+                "is_nearly_full": memory.is_nearly_full,
+                "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
+            },
+            "disk": {},
+            "snapshot": self._last,
+        }
+        if space is not None:
+            report["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
+            report["disk"]["missing"] = space.missing
+        return report
+
+    def _shortage_message(self, resource: str) -> str:
+        if not resource:
+            return "the node accepts new data again"
+        missing = self.space.missing if resource == "disk" and self.space is not None else 0
+        if not missing:
+            cause = "its disk is full or failing" if resource == "disk" else "its memory is full"
+            return f"the node refuses new data because {cause}"
+        advice = f"free {missing / 1e6:,.1f} MB, and it resumes automatically"
+        return f"the node refuses new data because its disk is full; {advice}"
+
+    async def _take_snapshot(self, taken: asyncio.Future[dict[str, Any]]) -> None:
+        written = {
+            "problem": "the snapshot was cancelled because the node is stopping; take another"
+            " snapshot after the node has restarted"
+        }
+        try:
+            written = await NodeSnapshotTask(self._server).take()
+            if "problem" not in written:
+                self._last = written
+            else:
+                # Add jitter, because all nodes on a full disk fail at the same time.
+                self._retry_at_s = self._now_s + RETRY_S * (0.5 + runtime.rng().random())
+        finally:
+            self._running = None
+            taken.set_result(written)
+
+    async def _truncate(self) -> None:
+        try:
+            await self.truncate_log()
+        finally:
+            self._truncating = False
+
+    def _nodes_on_host(self) -> int:
+        server = self._server
+        if server.record is None:
+            return 1
+        return sum(record.host == server.record.host for record in server.view.nodes().values())

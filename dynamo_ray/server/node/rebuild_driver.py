@@ -1,0 +1,86 @@
+"""Rebuilds a node's doubted partitions from their other owners, using core/repair/rebuild.py."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.messages import Merged
+from dynamo_ray.core.messages.repair import Copied
+from dynamo_ray.core.repair.rebuild import MarkComplete, MergeLocally, Out, Rebuild, RequestCopy
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.errors import Failure
+from dynamo_ray.wire.keys import PEER
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.node.server import NodeServer
+
+
+class RebuildDriver:
+    role = PEER
+
+    def __init__(self, server: NodeServer) -> None:
+        self._server = server
+        self._machine = Rebuild(server.me, server.ring, server.settings.w)
+        self._timeout_s = server.settings.times.peer_s
+
+    def on_tick(self, unreachable: frozenset[bytes], now: float) -> None:
+        node, replica = self._server.node, self._server.node.replica
+        if replica.in_doubt:
+            self._perform(
+                self._machine.on_tick(
+                    node.to_rebuild, replica.owned, unreachable, now, node.was_quiet
+                )
+            )
+
+    def on_ring(self, ring: Ring) -> None:
+        self._machine.on_ring(ring)
+
+    def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
+        """Continue rebuilding a partition after this node has answered a request to merge its data.
+
+        `call` is the partition's number. `kind` shows whether the fetched states were merged.
+        """
+        # The driver submits each page to the local node as if the driver were a connection.
+        self._perform(self._machine.on_merged(call, kind == Merged.KIND))
+
+    def _perform(self, out: list[Out]) -> None:
+        # `out` can grow during the loop, because a request to an unconnected node fails at once.
+        for effect in out:
+            if isinstance(effect, RequestCopy):
+                peer = self._server.peers.get(effect.node)
+                if peer is None or peer.connection is None:
+                    out += self._machine.on_failure(effect.node, effect.message)
+                else:
+                    self._request(effect, peer.connection)
+            elif isinstance(effect, MergeLocally):
+                self._server.submit_local((self, effect.partition), effect.message)
+            else:
+                self._server.spawn(self._mark_complete(effect))
+
+    def _request(self, effect: RequestCopy, connection: Connection) -> None:
+        node, request = effect.node, effect.message
+
+        def on_reply(kind: int, fields: list[Any]) -> None:
+            page = None
+            with suppress(BadMessageError):
+                page = from_fields(kind, fields)
+            if isinstance(page, Copied):
+                self._perform(self._machine.on_page(node, request, page))
+            else:
+                self._perform(self._machine.on_failure(node, request))
+
+        def on_failure(failure: Failure) -> None:
+            self._perform(self._machine.on_failure(node, request))
+
+        fields = (*to_fields(request), effect.epoch)
+        connection.call(request.KIND, fields, on_reply, on_failure, self._timeout_s)
+
+    async def _mark_complete(self, effect: MarkComplete) -> None:
+        try:
+            await self._server.clear_doubt(effect.partitions)
+        finally:
+            self._machine.on_marked()

@@ -1,0 +1,228 @@
+"""Takes a snapshot while the node keeps serving requests.
+
+The event loop copies small slices of the data between requests. A thread encodes and writes the
+slices, and pauses after each one (core/repair/pace.py). Keys may change meanwhile. That is safe,
+because recovery replays all changes that were logged after the snapshot began.
+"""
+
+# Unchanged keys must not be missed, so the keys of each partition are listed up front, instead of
+# iterating over a changing dict.
+#
+# A slice may include changes that are not logged yet. So the snapshot is committed only once those
+# changes are in the log, and is discarded if an append fails meanwhile.
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from dynamo_ray.core.repair.pace import pause_after
+from dynamo_ray.core.replica.hints import Hints
+from dynamo_ray.native import keys_of
+from dynamo_ray.process import runtime
+from dynamo_ray.storage.codec import Columns
+from dynamo_ray.storage.errors import SnapshotFailedError, StorageError
+from dynamo_ray.storage.snapshot import SnapshotWriter
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.node.server import NodeServer
+
+# A slice of this size takes well under a millisecond to copy, and about as long to encode. Encoding
+# also delays the event loop, because it holds the GIL.
+SLICE_KEYS = 512
+SLICE_BYTES = 256 * 1024
+LOOP_TIMEOUT_S = 30.0
+T = TypeVar("T")
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class SnapshotSource(Protocol):
+    @property
+    def maps(self) -> Sequence[dict[bytes, bytes]]: ...
+    @property
+    def hints(self) -> Hints: ...
+
+
+class SnapshotTask(ABC):
+    """Base class for the task of writing one snapshot in the background."""
+
+    def __init__(self, held: SnapshotSource) -> None:
+        self.stall_s = 0.0
+        self.is_killed = False
+        """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
+        self._source = held
+        self._loop = asyncio.get_running_loop()
+        self._stopped = runtime.Event()
+        self._resumed_at = self._ran_s = 0.0
+
+    async def take(self) -> dict[str, Any]:
+        """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
+        began = runtime.monotonic()
+        try:
+            snapshot = await self.begin()
+            await self._in_thread(snapshot, self._write)
+            await self.wait_logged()
+            await self._in_thread(snapshot, SnapshotWriter.finish)
+            await self.on_finished(snapshot)
+        except StorageError as error:
+            _log.warning("a snapshot failed: %s", error)
+            return {"problem": str(error)}
+        return {
+            "generation": snapshot.number,
+            "files": len(snapshot.seals),
+            "records": sum(seal.records for seal in snapshot.seals),
+            "bytes": sum(seal.size for seal in snapshot.seals),
+            "seconds": round(runtime.monotonic() - began, 3),
+            "hold_ms": round(self.stall_s * 1000, 2),
+            "at_ms": runtime.wall_ms(),
+        }
+
+    @abstractmethod
+    async def begin(self) -> SnapshotWriter:
+        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
+
+    @abstractmethod
+    async def wait_logged(self) -> None:
+        """Wait until all pending log appends have completed or failed."""
+
+    @abstractmethod
+    async def on_finished(self, snapshot: SnapshotWriter) -> None:
+        """Delete the log segments that the finished snapshot covers."""
+
+    @property
+    @abstractmethod
+    def is_tight(self) -> bool:
+        """True if disk space is low, in which case the snapshot is written at full speed."""
+
+    def record_stall(self, began: float) -> float:
+        return runtime.monotonic() - began
+
+    async def _in_thread(
+        self, snapshot: SnapshotWriter, act: Callable[[SnapshotWriter], None]
+    ) -> None:
+        def run_or_abandon() -> None:
+            try:
+                act(snapshot)
+            except BaseException:
+                if not self.is_killed:
+                    snapshot.abandon()
+                raise
+
+        working = asyncio.ensure_future(asyncio.to_thread(run_or_abandon))
+        try:
+            await runtime.shielded(working)
+        except asyncio.CancelledError:
+            self._stopped.set()
+            await asyncio.wait([working])
+            raise
+
+    # ---- in the thread
+
+    def _write(self, snapshot: SnapshotWriter) -> None:
+        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+        for partition in range(len(self._source.maps)):
+            snapshot.write_columns(partition, self._slices(partition))
+
+    def _slices(self, partition: int) -> Iterator[Columns]:
+        held = self._source
+
+        def begin() -> tuple[Sequence[bytes], tuple[Columns, int]]:
+            keys = keys_of(held.maps[partition])
+            return keys, copy_slice(held, partition, list(keys[:SLICE_KEYS]))
+
+        keys, (columns, at) = self._on_loop(begin)
+        while columns.keys or at < len(keys):
+            if columns.keys:
+                yield columns
+            self._pause(sum(map(len, filter(None, columns.states))))
+            some = list(keys[at : at + SLICE_KEYS])
+            if not some:
+                break
+            columns, consumed = self._on_loop(partial(copy_slice, held, partition, some))
+            at += consumed
+
+    def _pause(self, size: int) -> None:
+        if self.is_tight:
+            return
+        took_s, cpu_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
+        self._stopped.wait(pause_after(took_s, cpu_s, size))
+        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+
+    def _on_loop(self, callback: Callable[[], T]) -> T:
+        """Call `callback` on the event loop, which owns the data, and wait for its result."""
+        seen: Future[T] = runtime.Answer()
+        self._loop.call_soon_threadsafe(self._run_callback, callback, seen)
+        try:
+            return seen.result(LOOP_TIMEOUT_S)
+        except TimeoutError as error:
+            raise SnapshotFailedError(
+                "the snapshot was aborted because the event loop was blocked for half a minute;"
+                " check whether the node is overloaded, and take another snapshot"
+            ) from error
+
+    # ---- on the loop
+
+    def _run_callback(self, callback: Callable[[], T], seen: Future[T]) -> None:
+        if self._stopped.is_set():
+            seen.set_exception(
+                SnapshotFailedError(
+                    "the snapshot was cancelled because the node is stopping; take another"
+                    " snapshot after the node has restarted"
+                )
+            )
+            return
+        began = runtime.monotonic()
+        try:
+            seen.set_result(callback())
+        except Exception as error:
+            seen.set_exception(error)
+        self.stall_s = max(self.stall_s, self.record_stall(began))
+
+
+class NodeSnapshotTask(SnapshotTask):
+    def __init__(self, server: NodeServer) -> None:
+        super().__init__(server.node.replica)
+        self._server = server
+
+    async def begin(self) -> SnapshotWriter:
+        snapshot: SnapshotWriter = await self._server.run_on_writer(
+            self._server.storage.begin_snapshot
+        )
+        return snapshot
+
+    async def wait_logged(self) -> None:
+        await self._server.wait_logged()
+
+    async def on_finished(self, snapshot: SnapshotWriter) -> None:
+        self._server.storage.on_snapshot(snapshot)
+        await self._server.housekeeping.truncate_log()
+
+    @property
+    def is_tight(self) -> bool:
+        return self._server.housekeeping.is_tight
+
+    def record_stall(self, began: float) -> float:
+        return self._server.record_stall(began)
+
+
+def copy_slice(source: SnapshotSource, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
+    """Copy the states and hints of `keys` from `source`, stopping at SLICE_BYTES of data.
+
+    Returns (the copied data, the number of keys that were processed).
+    """
+    of, consumed = source.maps[partition], len(keys)
+    states = list(map(of.get, keys))
+    while consumed > 1 and sum(map(len, filter(None, states))) > SLICE_BYTES:
+        consumed //= 2
+        states = states[:consumed]
+    held = keys[:consumed]
+    if None in states:
+        held = [key for key, state in zip(held, states, strict=True) if state is not None]
+        states = [state for state in states if state is not None]
+    hints = list(map(source.hints.of, held)) if len(source.hints) else []
+    return Columns([partition] * len(held), held, states, hints), consumed

@@ -1,0 +1,5 @@
+"""The history of a simulated run, and the checkers that judge it."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "ordinary_keys")

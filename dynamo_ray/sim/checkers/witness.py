@@ -1,0 +1,413 @@
+"""Observes the internals of a simulated node, and records its mints, log writes and data losses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.exact import Operate
+from dynamo_ray.core.messages.kinds import KNOWN, NEWS
+from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
+from dynamo_ray.core.messages.ranges import Range, Ranged
+from dynamo_ray.core.messages.repair import Copied, Copy
+from dynamo_ray.core.replica.fast_path import FastChanges
+from dynamo_ray.core.versions.clock import EMPTY, clock
+from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
+from dynamo_ray.core.versions.duplicate_puts import is_mark
+from dynamo_ray.core.versions.version import State, Version, encode
+from dynamo_ray.sim.checkers.history import ReapEvent, decode
+from dynamo_ray.sim.faults.releases import is_old_format, refusal
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.node.server import NodeServer
+    from dynamo_ray.sim.hosts import NodeHost
+
+DURABLE_KINDS = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
+"""The kinds of requests that a node may answer only after it has persisted the data involved."""
+
+
+class LogRow(NamedTuple):
+    partition: int
+    key: bytes
+    state: bytes | None  # None if this log entry removes the key
+    hints: bytes  # the owners for which the node keeps this copy as a stand-in
+
+
+class Witness:
+    def __init__(self, host: NodeHost) -> None:
+        self._host = host
+        self.logged: dict[bytes, bytes] = {}
+        """The state of each key according to the records that were appended to the node's log."""
+        self.synced: dict[bytes, bytes] = {}
+        """The logged state of each key that the last completed fsync made durable."""
+        self.ever_owned: frozenset[int] = frozenset()
+        self.delivered_to: dict[bytes, str] = {}
+        """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
+        self.mints_in_chunk: list[Mint] = []
+        """The mints at the start of the input that a lease is handling."""
+        self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
+        self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
+        self._hinted: dict[bytes, bytes] = {}
+        """For each key with a hint, the owners that the key's latest log record names."""
+        self._stopped_at = 0
+        self._is_intact = True
+        """True if the next startup must recover exactly the states that were logged."""
+        self._unlogged: set[tuple[bytes, bytes | None]] = set()
+        """The (key, state) pairs that a snapshot saw at durability `memory`, logged or not.
+
+        Deltas that were logged later are applied to them, as a recovery would.
+        """
+        self._has_deltas = False
+        self._notes: list[str] = []  # the last recovery's warnings about the log
+        self._submitted: set[tuple[bytes, bytes | None]] = set()
+        self._versions: dict[bytes, set[Version]] = {}  # only for keys with deltas in the log
+
+    def on_stop(self, power_loss: bool) -> None:
+        self._stopped_at = self._host.now_us
+        self._is_intact = self._is_intact and not power_loss
+
+    def on_start(self, server: NodeServer) -> None:
+        host = self._host
+        is_first = not host.has_started
+        before = {} if is_first else host.kept
+        doubted = frozenset() if is_first else host.replica.in_doubt
+        host.last = server
+        replica = host.replica
+        found = {key: state for of in replica.maps for key, state in of.items()}
+        hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
+        if self._is_intact and not host.was_damaged:
+            self._compare(found, hints)
+            # On a full disk, even a graceful shutdown may fail to log some records.
+            if host.was_closed and not host.was_full:
+                self._check_complete(server.storage.recovery, bool(doubted))
+        self._notes, host.was_closed = server.storage.recovery["notes"], False
+        self.logged, self._hinted = found, hints
+        self._check_recovered()
+        if host.lost_power:
+            host.history.clear_unsynced(host.name, self.synced, found)
+        self.synced = dict(found)
+        self.ever_owned |= replica.owned
+        durability = host.cluster.durability
+        may_forget = not (
+            durability.survives_power if host.lost_power else durability.survives_process
+        )
+        if not is_first:
+            self._record_losses(before, may_forget or host.is_damaged, host.is_damaged)
+        host.lost_power = False
+        # A pending fsync failure may still hit the rest of this startup.
+        host.has_bad_sync = host.computer.disk.failing
+        host.is_damaged = host.has_bad_sync and not durability.survives_power
+        host.was_full = host.computer.disk.room is not None
+        self._is_intact, self._unlogged = True, set()
+
+    def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
+        notes = [note for note in recovery["notes"] if note not in self._notes]
+        if notes or (recovery["suspect"] and not was_in_doubt):
+            text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
+            self._host.violation("storage", text)
+
+    def _owns_alone(self, key: bytes) -> bool:
+        """Return whether this node is the key's only owner, in which case it drops its hints."""
+        host = self._host
+        return host.placement.ring.owners(partition_of(key, host.settings.partitions)) == (host.id,)
+
+    def _compare(self, found: dict[bytes, bytes], hints: dict[bytes, bytes]) -> None:
+        changed = {key for key, _ in found.items() ^ self.logged.items()}
+        # Compare only which keys have hints, because membership changes may alter their owners.
+        changed |= hints.keys() - self._hinted.keys()
+        changed |= {key for key in self._hinted.keys() - hints.keys() if not self._owns_alone(key)}
+        if differ := sorted(key for key in changed if (key, found.get(key)) not in self._unlogged):
+            text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
+            self._host.violation("storage", text)
+
+    def _record_losses(self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool) -> None:
+        """Record the writes that the node lost in a restart, and check that the loss was allowed.
+
+        `before` maps keys to their states before the restart. A loss is allowed only if an injected
+        fault explains it (`may_forget`) and the node doubts the key's partition.
+        """
+        host = self._host
+        q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
+        if doubted:
+            host.history.clear_known(host.name)
+        for key, state in before.items():
+            partition, after = partition_of(key, q), self.logged.get(key)
+            if after == state:
+                continue
+            owners = ring.owners(partition)
+            of = _held_unless_moved if disk_lost else _held
+            others = {one: peer for one, peer in host.peers.items() if peer.is_member}
+            holders = {one: of(peer, partition, key) for one, peer in others.items()}
+            at_owners = [held for one, held in holders.items() if one in owners]
+            has_lost = host.history.on_lost_writes(
+                key, self._stopped_at, (state, after), at_owners, list(holders.values())
+            )
+            if has_lost and (partition not in doubted or not may_forget):
+                why = "for no valid reason" if partition in doubted else "without noticing it"
+                host.violation("recovery", f"{host.name} lost writes of {key!r} {why}")
+
+    def record_lost(self, before: dict[bytes, bytes]) -> None:
+        """Record the permanent loss of this node and of its data, the {key: state} map `before`."""
+        host = self._host
+        host.history.clear_known(host.name)
+        for key, state in before.items():
+            partition = partition_of(key, host.settings.partitions)
+            owners = host.placement.ring.owners(partition)
+            others = [one for one in host.cluster.directory.values() if one is not host]
+            holders = {
+                one.id: _held_unless_moved(one, partition, key) for one in others if one.is_member
+            }
+            at_owners = [held for one, held in holders.items() if one in owners]
+            host.history.on_lost_writes(
+                key, host.now_us, (state, None), at_owners, list(holders.values())
+            )
+
+    def _check_recovered(self) -> None:
+        if self._has_deltas and self._host.level < Level.DELTAS:
+            text = f"{self._host.name} has deltas in its log, but its release cannot read them"
+            self._host.violation("level", text)
+        for key, state in sorted(self.logged.items() - self._submitted):
+            if not self._versions.get(key, set()).issuperset(_versions(state)):
+                text = f"{self._host.name} recovered a state of {key!r} that it never logged"
+                self._host.violation("recovery", text)
+
+    def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
+        """Record one put of a request, given its key's states before and after it."""
+        host, put = self._host, (mint.keys[row], mint.put_ids[row], mint.contexts[row])
+        host.history.on_minted(host.name, host.now_us, *put, before, after)
+
+    def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:
+        """Record the puts of a request that has made the last of the fast path's changes."""
+        rows = list(zip(changes.before, changes.after, strict=True))[-len(mint.keys) :]
+        for row, (before, after) in enumerate(rows):
+            self.record_mint(mint, row, before, after)
+
+    def record_leased_mints(self, changes: FastChanges) -> None:
+        """Record the mints among the changes that a lease made for the current chunk of input."""
+        host, prefix = self._host, self._host.replica.lives.prefix
+        mints, self.mints_in_chunk = self.mints_in_chunk, []
+        puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
+        rows = zip(changes.keys, changes.before, changes.after, strict=True)
+        minted = [row for row in rows if _has_minted(prefix, *row[1:])]
+        # A lease handles the chunk's requests in order, until one needs the slow path.
+        for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
+            host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
+
+    def on_submit(self, batch: Sequence[Persist]) -> list[LogRow]:
+        rows = [row for persist in batch for row in _rows(persist)]
+        for row in rows:
+            self._submitted.add((row.key, row.state))
+            self._has_deltas = self._has_deltas or is_delta(row.state)
+            if is_delta(row.state) and row.key not in self._versions:
+                of_key = [state for key, state in self._submitted if key == row.key and state]
+                self._versions[row.key] = {v for state in of_key for v in _versions(state)}
+            elif row.state and row.key in self._versions:
+                self._versions[row.key].update(_versions(row.state))
+        return rows
+
+    def on_append_failed(self, cut_back: bool) -> None:
+        """Record a failed log append. `cut_back` is True if it left no partial data in the log."""
+        self._is_intact = self._is_intact and cut_back
+
+    def on_snapshot_slice(self, partition: int) -> None:
+        """Record the states that a snapshot may copy now, but that the log may never get."""
+        # Only durability `memory` keeps a change whose append failed.
+        if not self._host.cluster.durability.survives_process:
+            states, q = self._host.replica.maps[partition], self._host.settings.partitions
+            keys = {*states, *(key for key in self.logged if partition_of(key, q) == partition)}
+            self._unlogged |= {(key, states.get(key)) for key in keys}
+
+    def on_logged(self, rows: Iterable[LogRow]) -> None:
+        for row in rows:
+            self._on_row(row)
+
+    def _on_row(self, row: LogRow) -> None:
+        host = self._host
+        held, history = self.logged.get(row.key), host.history
+        if row.state and is_delta(row.state):
+            self._unlogged = {
+                (key, apply_record(state, row.state) if key == row.key else state)
+                for key, state in self._unlogged
+            }
+        row = row._replace(state=row.state and apply_record(held, row.state))
+        if (
+            held is not None
+            and row.partition in host.replica.owned
+            and _has_shrunk(held, row.state)
+        ):
+            peers = [peer for peer in host.peers.values() if peer.is_member]
+            others = {p.name: p.witness.logged.get(row.key) for p in peers}
+            limit_ms = host.wall_ms - int(host.settings.times.grace_s * 1000)
+            reaped = ReapEvent(host.now_us, host.name, held, row.state, limit_ms)
+            history.on_reaped(row.key, reaped, {p: one for p, one in others.items() if one})
+        was_hinted = self._hinted.pop(row.key, b"")
+        if row.state is None:
+            self.logged.pop(row.key, None)
+            if row.partition not in host.replica.owned:
+                if held is not None:
+                    self._deleted[row.key] = held
+                if was_hinted or row.partition in self.ever_owned:
+                    self._check_handed_over(row, held)
+            return
+        self.logged[row.key] = row.state
+        if row.hints:
+            self._hinted[row.key] = row.hints
+            if row.partition not in host.replica.owned:
+                self._as_stand_in[row.key] = row.state
+        history.on_logged(host.name, host.now_us, row.key, row.state, not host.is_zombie)
+        is_ours = row.partition in host.replica.owned or row.partition in self.ever_owned
+        if not is_ours and not row.hints and not host.node.receiver.must_keep(row.partition):
+            text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
+            host.violation("hints", text)
+
+    def _check_handed_over(self, row: LogRow, held: bytes | None) -> None:
+        """Check that an owner had fsynced the state `held` before this node deleted its copy."""
+        host = self._host
+        nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
+        owners = [one for one in nodes if one is not host and one.id in ids]
+        # The owner may have been replaced between its acknowledgement and this log record.
+        receiver = self.delivered_to.pop(row.key, "")
+        owners += [one for one in nodes if one.name == receiver and one.is_zombie]
+        for owner in owners:
+            kept = owner.witness.synced.get(row.key)
+            if held is None or kept == held:
+                return
+            if kept is not None and has_seen(kept, held):
+                return
+        text = f"{host.name} deleted its copy of {row.key!r} before an owner fsynced it"
+        host.violation("let go", text)
+
+    def hinted_copy(self, key: bytes) -> bytes | None:
+        """Return the state of `key` that this node stored as a stand-in, if it now owns the key.
+
+        Returns None if the node is not an owner, or has already delivered that state.
+        """
+        host = self._host
+        partition = partition_of(key, host.settings.partitions)
+        if key in self._hinted and partition in host.replica.owned:
+            return self._as_stand_in.get(key)
+        return None
+
+    def on_sync(self) -> dict[bytes, bytes]:
+        """Return the {key: state} map that an fsync would make durable if it started now."""
+        return dict(self.logged)
+
+    def on_synced(self, covered: dict[bytes, bytes]) -> None:
+        self.synced = covered
+
+    def check_reply(self, request: Any, message: Any) -> None:
+        """Check that the node logged the states in its reply `message` before it sent the reply."""
+        host = self._host
+        level = host.cluster.durability
+        durable = level.survives_power or (isinstance(request, Merge) and request.durable)
+        if host.is_zombie and isinstance(request, Fetch | Range):
+            keys = request.keys if isinstance(request, Fetch) else host.history.keys
+            host.history.on_zombie_read(keys, host.now_us)
+        if not level.survives_process and not durable:
+            return
+        if isinstance(message, Minted | Fetched):
+            keys, states = request.keys, message.states
+        elif isinstance(message, Merged) and isinstance(request, Merge):
+            keys, states = request.keys, request.states
+        elif isinstance(message, Copied) or (isinstance(message, Ranged) and not request.exact):
+            keys, states = message.keys, message.states
+        else:
+            return
+        held = self.synced if durable else self.logged
+        for key, state in zip(keys, states, strict=True):
+            known = held.get(key)
+            if not state or known == state:
+                continue
+            # The node may have removed a tombstone or a delivered copy after it prepared the reply.
+            reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
+            logged = known, self._deleted.get(key), *reaped
+            if not any(has_seen(one, state) for one in logged if one is not None):
+                text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
+                host.violation("persist", text)
+
+    def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
+        """Record a violation if this node's release is too old to understand a received message."""
+        # Prefix queries, operations on exact keys and retried mints are exempt, because
+        # coordinators expect that an old node may refuse them.
+        host = self._host
+        to = f"{host.name} (level {host.level})"
+        if kind in (NEWS, KNOWN):
+            if not is_old_format(fields[-1]):
+                host.violation("level", f"{sender} sent {to} a view that it cannot read")
+        elif refusal(host.level, kind, fields) is not None:
+            if kind not in (Range.KIND, Operate.KIND, Mint.KIND):
+                host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
+
+    def check_level(self, level: int, what: str) -> None:
+        host = self._host
+        members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
+        behind = sorted(one.name for one in members if one.is_member and one.level < level)
+        if behind:
+            host.violation(
+                "level", f"{host.name} {what} with level {level}, which {behind} do not support"
+            )
+
+    def check_votes(self, record: PersistVotes) -> None:
+        if any(key != META_KEY for key in record.keys):
+            self.check_level(Level.EXACT, "votes on exact keys")
+
+
+def _rows(persist: Persist) -> list[LogRow]:
+    hints = persist.hints or [b""] * len(persist.keys)
+    columns = persist.partitions, persist.keys, persist.states, hints
+    return [LogRow(*row) for row in zip(*columns, strict=True)]
+
+
+def _versions(record: bytes) -> tuple[Version, ...]:
+    return decode(state_in(record)).versions
+
+
+def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
+    return peer.kept.get(key)
+
+
+def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
+    """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
+    return None if partition in peer.replica.handed_over else _held(peer, partition, key)
+
+
+def has_seen(state: bytes, other: bytes) -> bool:
+    """Return whether the clock of `state` covers the clock of `other`, ignoring marks."""
+    known = decode(other).clock
+    nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
+    return decode(state).clock.includes(clock(nodes, known.beyond))
+
+
+def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
+    """Return a key's fsynced state, without the parts that the node has garbage-collected since.
+
+    `synced` is the last fsynced state, and `logged` is the latest state in the log. Returns None if
+    nothing remains.
+    """
+    # A node deletes either a whole key or some writer ids from its clock. Writer ids are never
+    # reused, so a writer id that is missing from `logged` must have been deleted.
+    if logged is None or synced == logged:
+        return logged
+    before, now = decode(synced), decode(logged).clock
+    if now.includes(before.clock):
+        return synced
+    writers = {*now.vector, *(dot.writer for dot in now.beyond)}
+    vector = {writer: n for writer, n in before.clock.vector.items() if writer in writers}
+    beyond = [dot for dot in before.clock.beyond if dot.writer in writers]
+    versions = tuple(one for one in before.versions if one.dot.writer in writers)
+    return encode(State(clock(vector, beyond), versions)) if vector or beyond else None
+
+
+def _has_shrunk(before: bytes, after: bytes | None) -> bool:
+    return after is None or not has_seen(after, before)
+
+
+def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
+    """Return whether a change added a version by the incarnation with this writer prefix."""
+    seen = decode(before).clock if before else EMPTY
+    dots = [version.dot for version in decode(after).versions] if after else []
+    return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

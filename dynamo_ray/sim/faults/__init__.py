@@ -1,0 +1,5 @@
+"""The faults, membership changes and upgrades of a simulated run."""
+
+from dynamo_ray.moved import keep_names
+
+keep_names(__name__, "schedule")

@@ -1,0 +1,195 @@
+"""Injects scheduled faults into a simulated cluster. schedule.py lists the kinds of faults."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dynamo_ray.sim.faults.schedule import Fault
+from dynamo_ray.sim.hosts import Host, NodeHost
+from dynamo_ray.sim.plan import DISK_FAULTS
+from dynamo_ray.sim.virtual.times import SECOND
+
+if TYPE_CHECKING:
+    from dynamo_ray.sim.cluster import SimCluster
+
+CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
+Undo = Callable[[], None]
+
+
+class Nemesis:
+    def __init__(self, cluster: SimCluster, tape: Iterable[Fault]) -> None:
+        self.cluster = cluster
+        self.injected: list[tuple[int, Fault]] = []
+        self._is_stopped = False
+        self._points: dict[tuple[str, str], list[tuple[int, Fault]]] = {}
+        self._counts: dict[tuple[str, str], int] = {}
+        for fault in tape:
+            if fault.after is None:
+                cluster.world.after(fault.at_us / SECOND, None, self._begin, fault)
+            else:
+                host, kind, count = fault.after
+                self._points.setdefault((host, kind), []).append((count, fault))
+        if self._points:
+            cluster.on_event = self._on_event
+
+    def end(self) -> None:
+        self._is_stopped = True
+        self.cluster.on_event = None
+        self.cluster.undo_faults()
+
+    def _on_event(self, host: str, kind: str) -> None:
+        points = self._points.get((host, kind))
+        if points is None:
+            return
+        count = self._counts[host, kind] = self._counts.get((host, kind), 0) + 1
+        for due, fault in points:
+            if due == count and fault.at_us:
+                self.cluster.world.after(fault.at_us / SECOND, None, self._begin, fault)
+            elif due == count:
+                self._begin(fault)
+
+    def _begin(self, fault: Fault) -> None:
+        if self._is_stopped:
+            return
+        undo = inject(self.cluster, fault)
+        if undo is not None:
+            self.injected.append((self.cluster.now_us, fault))
+            self.cluster.world.after(fault.for_us / SECOND, None, self._undo, undo)
+
+    def _undo(self, undo: Undo) -> None:
+        if not self._is_stopped:
+            undo()
+
+
+def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
+    """Inject a fault. Return a function that undoes it, or None if it cannot be injected now."""
+    if fault.kind == "join":
+        return _join(cluster)
+    if fault.kind == "upgrade":
+        cluster.upgrade.begin()
+        return _no_undo
+    if fault.kind == "take back":
+        return _no_undo if cluster.upgrade.roll_back() else None
+    host = cluster.members.get(fault.host)
+    if host is None or host.ended:
+        return None
+    if fault.kind in ("crash", "power", "coordinator"):
+        return _stop(host, fault.kind == "power")
+    if fault.kind == "stop":
+        return _stop_gracefully(host, fault.for_us / SECOND)
+    if fault.kind == "pause":
+        return _pause(host)
+    if fault.kind == "busy":
+        return _slow_down(host)
+    if fault.kind == "reset":
+        cluster.network.reset(host.name)
+        return _no_undo
+    if fault.kind == "cut":
+        return _cut(cluster, [(host.name, fault.other)])
+    if fault.kind == "split":
+        others = [name for name in cluster.members if name != host.name]
+        return _cut(cluster, [pair for o in others for pair in ((host.name, o), (o, host.name))])
+    assert isinstance(host, NodeHost), fault
+    if fault.kind == "leave":
+        return _no_undo if cluster.operator.leave(host) else None
+    if fault.kind == "replace":
+        return _replace(cluster, host)
+    if fault.kind == "oust":
+        return _oust(cluster, host)
+    if fault.kind == "full":
+        host.fill(True)
+        return partial(host.fill, False)
+    if fault.kind == "crowded":
+        host.set_shortage(fault.other)
+        return partial(host.set_shortage, "")
+    assert fault.kind in DISK_FAULTS, fault
+    undo = _stop(host, False) if fault.kind in ("unreadable", "wipe") else None
+    host.damage(fault.kind, fault.other)
+    return undo or _no_undo
+
+
+def _no_undo() -> None:
+    """Do nothing. This is the undo function of faults that need no undoing."""
+
+
+def _join(cluster: SimCluster) -> Undo | None:
+    if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0]):
+        return None
+    del cluster.newcomers[0]
+    return _no_undo
+
+
+def _replace(cluster: SimCluster, host: NodeHost) -> Undo | None:
+    if not cluster.newcomers:
+        return None
+    before = host.kept
+    if host.up:
+        host.stop()
+    if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
+        host.start()
+        return None
+    del cluster.newcomers[0]
+    host.ended = True
+    host.witness.record_lost(before)
+    return _no_undo
+
+
+def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
+    if not cluster.newcomers or not host.up:
+        return None
+    if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
+        return None
+    del cluster.newcomers[0]
+    host.is_zombie = True
+    host.witness.record_lost(host.kept)
+    return _no_undo
+
+
+def _stop(host: Host, power_loss: bool) -> Undo | None:
+    if not host.up:
+        return None
+    if isinstance(host, NodeHost):
+        host.stop(power_loss)
+    else:
+        host.stop()
+    return host.start_again
+
+
+def _stop_gracefully(host: Host, away_s: float) -> Undo | None:
+    if not host.is_serving:
+        return None
+    host.restart(away_s)
+    return _no_undo
+
+
+def _pause(host: Host) -> Undo | None:
+    process = host.process
+    if process is None or not host.up or host.paused:
+        return None
+    process.pause()
+    return process.resume
+
+
+def _slow_down(host: Host) -> Undo | None:
+    process = host.process
+    if process is None or not host.up:
+        return None
+    process.callback_s = host.world.stream("processors").choice(CALLBACK_S)
+
+    def undo() -> None:
+        process.callback_s = 0.0
+
+    return undo
+
+
+def _cut(cluster: SimCluster, pairs: Sequence[tuple[str, str]]) -> Undo:
+    for pair in pairs:
+        cluster.network.cut(*pair)
+
+    def undo() -> None:
+        for pair in pairs:
+            cluster.network.heal(*pair)
+
+    return undo

@@ -1,0 +1,175 @@
+"""Defines the kinds of faults, and generates random fault schedules for nemesis.py to inject.
+
+A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
+a host, such as the second Mint at n1. Crash points find bugs much faster than random times do. Each
+fault is undone after its duration, or at the latest in the run's recovery phase. Membership changes
+and upgrades are not undone. The kinds of faults are:
+
+    crash, power    a node's process is killed, or its machine loses power; it restarts later
+    coordinator     a coordinator's process is killed, and restarts later
+    stop            a member shuts down gracefully, and restarts later
+    pause           a member is suspended while its clocks keep running
+    busy            every callback in a member takes time, as on an overloaded machine
+    cut, split      one direction of one link is blocked (cut), or all links of a node (split)
+    full            a node's disk is full or nearly full
+    crowded         a node measures low memory or disk space, and refuses new data
+    flip            bits flip in a node's log or snapshot, whether or not the node is running
+    unreadable      a node restarts, and reads of some files fail or return too few bytes
+    fsync           the next fsync fails, so the node exits and restarts with doubted partitions
+    wipe            a node restarts with an empty disk
+    reset           all connections of a member are reset, but no process exits
+    join, leave     a new node joins, or a node hands over all its data and leaves
+    replace         a node is lost permanently, and a new node takes over its slots
+    oust            a running node is replaced by mistake, and serves requests until it finds out
+    upgrade         members of an earlier release restart with the current one, one at a time
+    take back       an unfinished upgrade is rolled back
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+
+from dynamo_ray.sim.plan import DISK_FAULTS, Plan
+from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
+
+SHORTAGES = ("all disk", "all memory", "disk", "disk for a moment", "memory")
+"""The kinds of memory or disk shortage that a `crowded` fault can simulate."""
+POINTS = (
+    ("n", ("Mint", "Merge", "appended", "synced", "Merged", "Fetch", "incarnation")),
+    ("c", ("Minted", "Merged", "ClientPut", "Fetched")),
+)
+EXACT_POINTS = (
+    ("n", ("Operate", "Vote", "Voted", "voted", "noted", "Inherit", "Inherited", "Entrust")),
+    ("c", ("ClientExact", "ExactDone")),
+)
+EXACT_POINTS_MAX = 4
+SLOW_MINTS = 12
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault to inject: its kind, the affected host, its start time and its duration.
+
+    If `after` is set to (host, event, n), `at_us` counts from the n-th such event at that host. The
+    meaning of `other` depends on the kind of fault:
+
+    - For a blocked link (`cut`), it is the host at the far end.
+    - For a resource shortage (`crowded`), it names the resource.
+    - For file damage, it is the path prefix of the files to damage.
+    """
+
+    kind: str
+    host: str
+    at_us: int = 0
+    for_us: int = 500 * MILLISECOND
+    other: str = ""
+    after: tuple[str, str, int] | None = None
+
+
+def draw_tape(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    kinds = sorted(plan.faults)
+    if not kinds:
+        return ()
+    span_us = plan.operations * plan.think_us * 2
+    # Damage fewer than W disks (one if W = 1), so that one of the W copies of a write survives.
+    numbers = range(1, plan.nodes + 1)
+    bad_disks = [f"n{i}" for i in rng.sample(numbers, max(1, plan.w - 1))]
+    return tuple(
+        _random_fault(plan, rng, rng.choice(kinds), span_us, bad_disks)
+        for _ in range(plan.fault_count)
+    )
+
+
+def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    kinds = sorted(plan.faults & {"crash", "power", "full", "pause", "coordinator"})
+    if not plan.exact_clients or not kinds:
+        return ()
+    found = []
+    for _ in range(rng.randint(0, EXACT_POINTS_MAX)):
+        kind, (letter, events) = rng.choice(kinds), rng.choice(EXACT_POINTS)
+        node = f"n{rng.randint(1, plan.nodes)}"
+        coordinator = f"c{rng.randint(1, plan.coordinators)}"
+        point = coordinator if letter == "c" else node
+        after = point, rng.choice(events), rng.randint(1, 12)
+        for_us = int(plan.down_us * (0.2 + rng.random() * 1.6))
+        host = coordinator if kind == "coordinator" else node
+        found.append(Fault(kind, host, for_us=for_us, after=after))
+    return tuple(found)
+
+
+def draw_outages(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return outages of one node after another, each long enough for a compaction."""
+    kinds = sorted(plan.faults & {"crash", "power", "split"})
+    if not (plan.exact_clients and kinds and plan.n > 2 and plan.tombstone_ms < 1000):
+        return ()
+    for_us = int((plan.suspect_s + 3 * plan.tombstone_ms / 1000 + 0.5) * SECOND)
+    at_us = rng.randint(0, plan.operations * plan.think_us)
+    return tuple(
+        Fault(rng.choice(kinds), f"n{rng.randint(1, plan.nodes)}", at_us + i * for_us, for_us)
+        for i in range(rng.randint(0, 2))
+    )
+
+
+def draw_redis_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return faults of coordinators, which hold the state of Redis commands between requests."""
+    kinds = sorted(plan.faults & {"coordinator", "stop", "pause", "busy", "reset", "split"})
+    if not plan.redis_clients or not kinds:
+        return ()
+    found = []
+    for _ in range(rng.randint(0, EXACT_POINTS_MAX)):
+        host = f"c{rng.randint(1, plan.coordinators)}"
+        after = host, rng.choice(("ExactDone", "FetchedExact")), rng.randint(1, 20)
+        for_us = int(plan.down_us * (0.2 + rng.random() * 1.6))
+        found.append(Fault(rng.choice(kinds), host, for_us=for_us, after=after))
+    return tuple(found)
+
+
+def draw_slow_mints(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    """Return faults that stop a node just as it mints, so that another node mints the put again."""
+    if not plan.shared_clients or "point" not in plan.faults:
+        return ()
+    found = []
+    for _ in range(SLOW_MINTS):
+        node = f"n{rng.randint(1, plan.nodes)}"
+        after = node, "Mint", rng.randint(1, 4 * plan.operations)
+        for_us = rng.randint(50, 800) * MILLISECOND
+        found.append(Fault(rng.choice(("pause", "split", "crash")), node, 0, for_us, after=after))
+    return tuple(found)
+
+
+def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    if not plan.is_mixed:
+        return ()
+    span_us = plan.operations * plan.think_us * 2
+    at_us = sorted(rng.randint(0, span_us) for _ in range(3))
+    kinds = ("upgrade", "take back", "upgrade")[: rng.choice((1, 3))]
+    return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))
+
+
+def _random_fault(
+    plan: Plan, rng: Random, kind: str, span_us: int, bad_disks: Sequence[str]
+) -> Fault:
+    node = f"n{rng.randint(1, plan.nodes)}"
+    coordinator = f"c{rng.randint(1, plan.coordinators)}"
+    at_us, for_us = rng.randint(0, span_us), int(plan.down_us * (0.2 + rng.random() * 1.6))
+    after = None
+    if kind == "point":
+        here = plan.faults & {"power", "full", *DISK_FAULTS}
+        kind = rng.choice(sorted(here | {"crash", "pause", "coordinator"}))
+        letter, kinds = rng.choice(POINTS)
+        host = node if letter == "n" else coordinator
+        after = (host, rng.choice(kinds), rng.randint(1, 6))
+    if kind in DISK_FAULTS or kind in ("replace", "oust"):
+        node = rng.choice(bad_disks)
+    host = coordinator if kind == "coordinator" else node
+    if kind == "cut":
+        names = [f"n{i + 1}" for i in range(plan.nodes)] + [
+            f"c{i + 1}" for i in range(plan.coordinators)
+        ]
+        other = rng.choice([name for name in names if name != node])
+        host, other = (node, other) if rng.random() < 0.5 else (other, node)
+        return Fault(kind, host, at_us, for_us, other)
+    other = rng.choice(SHORTAGES) if kind == "crowded" else ""
+    return Fault(kind, host, 0 if after else at_us, for_us, other, after)

@@ -1,0 +1,110 @@
+"""Patches dynamo_ray to use simulated clocks, randomness, threads, connections and disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, NoReturn
+
+from dynamo_ray.client import arguments
+from dynamo_ray.process import runtime
+from dynamo_ray.server import host, process_metrics
+from dynamo_ray.server.node import housekeeping
+from dynamo_ray.sim.virtual.computers import Computer, FolderHandle, open_folder
+from dynamo_ray.sim.virtual.network import Stream
+from dynamo_ray.sim.virtual.threads import Answer, Event, Executor, KilledError, Lock, call_in_loop
+from dynamo_ray.sim.virtual.world import EPOCH_S, Process, World
+from dynamo_ray.storage import disk as disks
+from dynamo_ray.wire import encryption
+
+MEMORY_BYTES = 4 << 30
+
+
+@contextmanager
+def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[None]:
+    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block.
+
+    Files are stored on the simulated disks of `computers`, or on the real disk if that is None.
+    """
+    replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world)}
+    replaced[host] = {"memory": lambda: MEMORY_BYTES, "resident": _resident}
+    replaced[housekeeping] = {"resident": _resident}
+    # The resource usage of the real process would make runs non-deterministic.
+    replaced[process_metrics.ProcessMetrics] = {"metrics": lambda self: {}}
+    replaced[encryption] = {"_known": {}}
+    if computers is not None:
+        replaced[disks] = _disks(world, computers)
+        replaced[runtime]["end_process"] = partial(_end_process, world)
+    before = [(where, name, getattr(where, name)) for where in replaced for name in replaced[where]]
+    arguments._put_ids.clear()
+    try:
+        for where, names in replaced.items():
+            for name, new in names.items():
+                setattr(where, name, new)
+        yield
+    finally:
+        for where, name, old in before:
+            setattr(where, name, old)
+        arguments._put_ids.clear()
+
+
+def _runtime(world: World) -> dict[str, Any]:
+    threads = world.threads
+
+    def monotonic() -> float:
+        process = world.current
+        return world.now + (0.0 if process is None else process.monotonic_offset_s)
+
+    def wall_s() -> float:
+        process = world.current
+        return EPOCH_S + world.now + (0.0 if process is None else process.wall_offset_s)
+
+    def rng() -> Random:
+        return world.stream("nobody") if world.current is None else world.current.rng
+
+    async def connect(host: str, port: int) -> Stream:
+        process = _running(world)
+        return await process.network.connect(process, host, port)
+
+    return {
+        "monotonic": monotonic,
+        "uptime_s": monotonic,
+        "wall_s": wall_s,
+        "wall_ms": lambda: int(wall_s() * 1000),
+        "thread_s": lambda: 0.0,
+        "random_bytes": lambda size: rng().randbytes(size),
+        "process_id": lambda: 1 if world.current is None else world.current.pid,
+        "rng": rng,
+        "call_in_loop": partial(call_in_loop, threads),
+        "connect": connect,
+        "Executor": lambda *_: Executor(threads),
+        "Lock": lambda: Lock(threads),
+        "Event": lambda: Event(threads),
+        "Answer": lambda: Answer(threads),
+    }
+
+
+def _end_process(world: World, why: str) -> NoReturn:
+    process = _running(world)
+    world.problems.append(f"{process.name} at {world.now:.6f} s exited with a fatal error: {why}")
+    process.kill()
+    raise KilledError
+
+
+def _disks(world: World, computers: dict[str, Computer]) -> dict[str, Any]:
+    def disk_at(folder: Path) -> FolderHandle:
+        return open_folder(computers, _running(world), folder)
+
+    return {"disk_at": disk_at, "boot_id": lambda: computers[_running(world).host].boot_id()}
+
+
+def _resident() -> int:
+    return 64 << 20
+
+
+def _running(world: World) -> Process:
+    assert world.current is not None, "this function must be called from a simulated process"
+    return world.current

@@ -1,0 +1,375 @@
+"""Virtual time for asyncio programs: a scheduler, and one event loop for each simulated process.
+
+The callbacks, timers and threads of all processes share one queue. `World` runs them one at a time,
+in an order that depends only on the seed. `Process.kill` behaves like SIGKILL: no further callback
+of the process runs, no coroutine is cancelled, and no `finally` block runs.
+"""
+
+# mypy: disable-error-code="override"
+from __future__ import annotations
+
+import asyncio
+import heapq
+from asyncio import events
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from random import Random
+from struct import Struct
+from typing import TYPE_CHECKING, Any, TypeVar
+from zlib import crc32
+
+from dynamo_ray.native import module
+from dynamo_ray.process import runtime
+from dynamo_ray.sim.virtual.threads import KilledError, Threads
+from dynamo_ray.sim.virtual.times import EPOCH_MS, MILLISECOND
+
+if TYPE_CHECKING:
+    from dynamo_ray.sim.virtual.network import Network, Stream
+
+T = TypeVar("T")
+EPOCH_S = EPOCH_MS / MILLISECOND
+BOOTED_S = 1000  # the minimum monotonic time, so that subtracting an interval stays above zero
+BLOCK_S_MAX = 3600.0
+_TIME = Struct("d")
+
+
+class ScheduledCall:
+    """A scheduled callback. It also serves as the cancellable handle that asyncio expects."""
+
+    __slots__ = ("_when", "args", "callback", "context", "process")
+
+    def __init__(
+        self, process: Process | None, callback: Any, args: Any, context: Any, when: float
+    ) -> None:
+        self.process = process
+        self.callback = callback
+        self.args = args
+        self.context = context
+        self._when = when
+
+    def cancel(self) -> None:
+        self.callback = self.args = self.context = None
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+    def when(self) -> float:
+        return self._when
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.now = 0.0
+        self.events = 0
+        self.digest = 0
+        self.current: Process | None = None
+        self.processes: list[Process] = []
+        self.problems: list[str] = []
+        self._ready: deque[ScheduledCall] = deque()
+        self._timers: list[tuple[float, int, ScheduledCall]] = []
+        self._count = 0
+        self._streams: dict[str, Random] = {}
+        self._tasks: list[tuple[Process, asyncio.Task[Any]]] = []
+        self.threads = Threads(self)
+
+    def stream(self, purpose: str) -> Random:
+        """Return the independent, seeded random generator that is named `purpose`."""
+        if purpose not in self._streams:
+            self._streams[purpose] = Random(f"{self.seed}/{purpose}")
+        return self._streams[purpose]
+
+    def add_to_digest(self, content: bytes) -> None:
+        """Mix `content` and the current virtual time into the digest that identifies this run."""
+        self.digest = crc32(content, crc32(_TIME.pack(self.now), self.digest))
+
+    def entry(self, process: Process | None, callback: Any, *args: Any) -> ScheduledCall:
+        return ScheduledCall(process, callback, args, None, self.now)
+
+    def soon(
+        self, process: Process | None, callback: Any, *args: Any, context: Any = None
+    ) -> ScheduledCall:
+        """Schedule a callback to run after all callbacks that are already ready."""
+        entry = ScheduledCall(process, callback, args, context, self.now)
+        self._ready.append(entry)
+        return entry
+
+    def next(self, callback: Any, *args: Any) -> None:
+        """Schedule a callback to run immediately after the current one, ahead of all others."""
+        self._ready.appendleft(ScheduledCall(None, callback, args, None, self.now))
+
+    def at(
+        self, when: float, process: Process | None, callback: Any, *args: Any, context: Any = None
+    ) -> ScheduledCall:
+        entry = ScheduledCall(process, callback, args, context, when)
+        self._count += 1
+        heapq.heappush(self._timers, (when, self._count, entry))
+        return entry
+
+    def after(
+        self, delay_s: float, process: Process | None, callback: Any, *args: Any
+    ) -> ScheduledCall:
+        return self.at(self.now + delay_s, process, callback, *args)
+
+    def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
+        """Run the simulation for `for_s` virtual seconds, or until `until()` returns True."""
+        end, before = self.now + for_s, self.current
+        try:
+            while True:
+                while self._ready:
+                    self._run(self._ready.popleft())
+                if until is not None and until():
+                    return True
+                if not self._timers or self._timers[0][0] > end:
+                    self.now = end
+                    return until is None
+                when, _, entry = heapq.heappop(self._timers)
+                if not entry.cancelled():
+                    self.now = max(self.now, when)
+                    self._run(entry)
+        finally:
+            self.enter(before)  # do not leave a simulated event loop set as the running loop
+
+    def _run(self, entry: ScheduledCall) -> None:
+        process = entry.process
+        if process is None or not (process.is_suspended or process.due):
+            self.execute(entry)
+        elif not process.is_dead:
+            process.due.append(entry)
+
+    def execute(self, entry: ScheduledCall) -> None:
+        callback, process = entry.callback, entry.process
+        if callback is None:
+            return
+        self.enter(process)
+        self.events += 1
+        try:
+            if process is not None and process.is_leased and not hasattr(callback, "keeps_lease"):
+                process.end_lease()
+            if entry.context is None:
+                callback(*entry.args)
+            else:
+                entry.context.run(callback, *entry.args)
+        except KilledError:
+            pass
+        except Exception as error:
+            if process is None:
+                raise
+            process.call_exception_handler({"message": f"{callback} raised", "exception": error})
+        if process is not None and process.callback_s:
+            process.work()
+
+    def block(self, predicate: Callable[[], bool], timeout_s: float | None = None) -> bool:
+        """Block the caller until `predicate()` returns True. Return False if the timeout expires.
+
+        The rest of the simulation keeps running. If the caller is a callback of a simulated
+        process, the event loop of that process is blocked, but its threads are not.
+        """
+        process = self.current
+        if process is not None:
+            process.hold("blocked")
+        is_in_time = self.run(
+            BLOCK_S_MAX if timeout_s is None else timeout_s,
+            lambda: predicate() or (process is not None and process.is_dead),
+        )
+        if process is not None:
+            if process.is_dead:
+                raise KilledError
+            process.release("blocked")
+        if not is_in_time and timeout_s is None:
+            raise TimeoutError(
+                "possible deadlock in the simulation: a blocking call without a timeout was still"
+                f" waiting after {BLOCK_S_MAX:g} virtual seconds; the traceback shows the call"
+            )
+        return is_in_time
+
+    def enter(self, process: Process | None) -> None:
+        if process is not self.current:
+            self.current = process
+            events._set_running_loop(process)
+
+    def process(self, name: str, host: str) -> Process:
+        process = Process(self, name, host)  # type: ignore[abstract]
+        self.processes.append(process)
+        return process
+
+    def start(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        before = self.current
+        self.enter(process)
+        try:
+            task: asyncio.Task[T] = process.create_task(work)
+            return task
+        finally:
+            self.enter(before)
+
+    def call(self, process: Process, work: Coroutine[Any, Any, T], for_s: float = 60.0) -> T:
+        """Run a coroutine in `process` and return its result. Raise TimeoutError after `for_s`."""
+        task = self.start(process, work)
+        if not self.run(for_s, task.done):
+            raise TimeoutError(
+                f"{work} did not finish within {for_s:g} virtual seconds in process {process.name};"
+                " check what it is waiting for, or pass a larger `for_s`"
+            )
+        return task.result()
+
+    def keep_tasks(self, process: Process) -> None:
+        """Keep references to the asyncio tasks of a killed process.
+
+        Otherwise the garbage collector would run their `finally` blocks, which SIGKILL never does.
+        """
+        tasks = sorted(asyncio.all_tasks(process), key=lambda task: task.get_name())
+        self._tasks += [(process, task) for task in tasks]
+
+    def close(self) -> None:
+        for process in self.processes:
+            process.kill()
+        for process, task in self._tasks:
+            self.enter(process)
+            with suppress(RuntimeError, OSError, KilledError):
+                task.get_coro().close()
+        self.enter(None)
+        self._ready.clear()
+        self._timers.clear()
+
+
+class Process(asyncio.AbstractEventLoop):
+    """A simulated process: an asyncio event loop with only the methods that dynamo_ray uses."""
+
+    network: Network
+
+    def __init__(self, world: World, name: str, host: str) -> None:
+        self.world = world
+        self.name = name
+        self.host = host
+        self.rng = world.stream(f"process {name}")
+        self.pid = 1000 + len(world.processes)
+        self.monotonic_offset_s: float = BOOTED_S + self.rng.randrange(1000)
+        self.wall_offset_s = 0.0
+        self.is_dead = False
+        self.callback_s = 0.0
+        """The mean virtual time that each callback takes, with an exponential distribution."""
+        self.due: deque[ScheduledCall] = deque()
+        """Callbacks that are ready to run, but wait because the event loop is suspended."""
+        self.is_suspended = False
+        """True while the event loop cannot run callbacks: it is paused, blocked, busy or killed."""
+        self._holds: set[str] = set()
+        self.on_end: list[Callable[[], None]] = []
+        self.lease: Any = None
+        """Serves input in C between callbacks, like that of a real member (wire/event_loop.py)."""
+        self.is_leased = False
+
+    def use_leases(self) -> None:
+        """Serve connections that open from now on by leases, if the fast path is available."""
+        if (compiled := module()) is not None:
+            self.lease = compiled.Lease(runtime.monotonic, runtime.wall_ms)
+
+    def open_link(self, connection: Any, stream: Stream) -> Any:
+        if self.lease is not None:
+            stream.link = module().Link(self.lease, connection, stream.write_some)
+        return stream.link
+
+    def close_link(self, link: Any, fd: int) -> None:
+        link.is_closed = True
+
+    def end_lease(self) -> None:
+        self.is_leased = False
+        if self.lease is not None and not self.is_dead:
+            self.lease.end()
+
+    def kill(self) -> None:
+        if self.is_dead:
+            return
+        self.is_dead = self.is_suspended = True
+        self.due.clear()
+        self.world.keep_tasks(self)
+        self.world.threads.kill(self)
+        for action in self.on_end:
+            action()
+
+    @property
+    def is_paused(self) -> bool:
+        return "paused" in self._holds
+
+    def pause(self) -> None:
+        self.hold("paused")
+
+    def resume(self) -> None:
+        self.release("paused")
+
+    def hold(self, reason: str) -> None:
+        """Suspend the event loop until `release` is called with the same `reason`."""
+        self._holds.add(reason)
+        self.is_suspended = True
+
+    def release(self, reason: str) -> None:
+        self._holds.discard(reason)
+        self.is_suspended = self.is_dead or bool(self._holds)
+        self.world.soon(None, self._run_due)
+
+    def work(self) -> None:
+        """Suspend the event loop for a random time, to simulate the CPU time of a callback."""
+        self.hold("busy")
+        took_s = self.world.stream("processors").expovariate(1 / self.callback_s)
+        self.world.after(took_s, None, self.release, "busy")
+
+    def _run_due(self) -> None:
+        while self.due and not self.is_suspended:
+            self.world.execute(self.due.popleft())
+
+    # ---- the part of the event loop interface that dynamo_ray uses
+
+    def time(self) -> float:
+        return self.world.now + self.monotonic_offset_s
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.world.soon(self, callback, *args, context=context)
+
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.world.soon(self, callback, *args, context=context)
+
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        at = when - self.monotonic_offset_s
+        entry = self.world.at(at, self, callback, *args, context=context)
+        entry._when = when
+        return entry
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> Any:
+        return asyncio.Task(coro, loop=self, name=name, context=context)
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
+        return self.world.threads.start(self, executor, func, args)
+
+    async def create_server(
+        self, factory: Any, host: Any = None, port: Any = None, **_: Any
+    ) -> Any:
+        return self.network.listen(self, factory, host, port)
+
+    async def create_connection(
+        self, factory: Any, host: Any = None, port: Any = None, sock: Any = None, **_: Any
+    ) -> Any:
+        if sock is None:
+            sock = await self.network.connect(self, host, port)
+        protocol = factory()
+        sock.attach(protocol)
+        return sock, protocol
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self.is_dead:
+            what = f"{context.get('message')}: {context.get('exception')!r}"
+            self.world.problems.append(f"{self.name} at {self.world.now:.6f} s: {what}")
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return not self.is_dead
+
+    def is_closed(self) -> bool:
+        return self.is_dead

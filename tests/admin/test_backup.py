@@ -1,0 +1,464 @@
+"""Tests of backup and restore. A restore merges, so it keeps newer writes and deletes."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo_ray.admin import backup as backups
+from dynamo_ray.admin.backup import create, listing, opened, verify
+from dynamo_ray.admin.restore import ClusterInternals, DryRunCounts, RestoreResult, restore
+from dynamo_ray.admin.scan import Reader
+from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.messages import Code, Merge, Refused
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.version import decode
+from dynamo_ray.errors import (
+    BackupError,
+    BackupNotFoundError,
+    BackupRefusedError,
+    UnavailableError,
+)
+from dynamo_ray.process import runtime
+from dynamo_ray.storage import archive
+from dynamo_ray.storage.checksummed import seal, unseal
+from tests.support.loopback import Loopback, run
+
+SMALL = Settings(partitions=8)
+
+
+def ignore(*_: int) -> None:
+    pass
+
+
+async def back_up(cluster: Loopback, where: Path) -> Path:
+    client = await cluster.connect()
+    info = await create(client.session, cluster.credentials, str(where), "1.2.3", ignore)
+    return where / info.name
+
+
+async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> RestoreResult:
+    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+    return await restore(inside, *opened(str(where)), ignore, dry_run)
+
+
+def reseal(where: Path, **changes: Any) -> None:
+    file = where / "MANIFEST"
+    content = unseal(file.read_bytes())
+    file.write_bytes(seal({**content, **changes}))
+
+
+def a_file(where: Path) -> Path:
+    return sorted(where.glob("p*.arrow"))[0]
+
+
+def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"k{i}": b"v" * 100 for i in range(500)}, w=3)
+            await client.put("k0", b"other", context=CONCURRENT, w=3)
+            await client.delete("k1", w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            folder, info = opened(str(where))
+            assert (info.counts.keys, info.counts.values, info.counts.tombstones) == (500, 500, 1)
+            assert info.bytes == sum(file.stat().st_size for file in where.glob("*.arrow"))
+            origin = info.origin
+            assert (origin.cluster, origin.version) == ("loopback", "1.2.3")
+            assert origin.cluster_id == cluster.charter.cluster_id.hex()
+            assert (origin.n, origin.r, origin.w, origin.partitions) == (3, 2, 2, 8)
+            assert origin.complete == ["n1", "n2", "n3", "n4", "n5"] and not origin.missing
+            assert abs(origin.created_ms / 1000 - runtime.wall_s()) < 60
+            assert verify(folder, info, ignore) == {}
+            [listed] = listing(str(tmp_path / "backups"))
+            assert (listed.name, listed.state, listed.backup) == (where.name, "whole", info)
+            again = await back_up(cluster, tmp_path / "backups")
+            assert again.name != where.name and len(listing(str(tmp_path / "backups"))) == 2
+
+    run(story())
+
+
+@pytest.mark.parametrize(("nodes", "partitions"), [(3, 8), (7, 32), (4, 2)])
+def test_backup_is_restored_into_cluster_of_another_size(
+    tmp_path: Path, nodes: int, partitions: int
+) -> None:
+    async def story() -> None:
+        values = {f"k{i}": b"v%d" % i for i in range(300)}
+        async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many(values, w=3)
+            await client.put("twice", b"one", w=3)
+            await client.put("twice", b"two", context=CONCURRENT, w=3)
+            await client.put("gone", b"x", w=3)
+            await client.delete("gone", w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+        settings = Settings(partitions=partitions)
+        async with Loopback(tmp_path / "b", nodes=nodes, settings=settings) as cluster:
+            compared = await restored(cluster, where, dry_run=True)
+            assert compared.comparison == DryRunCounts(new=302)
+            assert not any(server.node.replica.maps[0] for server in cluster.nodes.values())
+            assert await restored(cluster, where) == RestoreResult(302, [])
+            client = await cluster.connect()
+            found = await client.get_many([*values, "twice", "gone"], strict=True)
+            assert {key: found[key].value for key in values} == values
+            assert set(found["twice"].values) == {b"one", b"two"} and not found["gone"].found
+            for key in values:
+                owners = set(cluster.owners_of(key.encode()))
+                states = cluster.states_of(key.encode())
+                assert {name for name, state in states.items() if state is not None} == owners
+            compared = await restored(cluster, where, dry_run=True)
+            assert compared.comparison == DryRunCounts(covered=302)
+            for key, value in values.items():  # new puts replace the restored versions
+                await client.put(key, value + b"+")
+            found = await client.get_many(list(values), strict=True)
+            assert {key: found[key].value for key in values} == {
+                key: value + b"+" for key, value in values.items()
+            }
+
+    run(story())
+
+
+def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
+    tmp_path: Path,
+) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({"same": b"1", "newer": b"1", "deleted": b"1"}, w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            await client.put("newer", b"2", w=3)
+            await client.delete("deleted", w=3)
+            await client.put("later", b"1", w=3)
+            compared = await restored(cluster, where, dry_run=True)
+            assert compared.comparison == DryRunCounts(covered=3)
+            await restored(cluster, where)
+            found = await client.get_many(["same", "newer", "deleted", "later"], strict=True)
+            assert found["same"].values == (b"1",) and found["newer"].values == (b"2",)
+            assert not found["deleted"].found and found["later"].values == (b"1",)
+
+    run(story())
+
+
+def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({"old": b"1", "both": b"1"}, w=3)
+            first = await back_up(cluster, tmp_path / "backups")
+            await client.put("old", b"2", w=3)
+            second = await back_up(cluster, tmp_path / "backups")
+        async with Loopback(tmp_path / "b", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await restored(cluster, first)
+            await client.put("both", b"here", context=CONCURRENT, w=3)
+            other = await cluster.connect()
+            await other.put("new here", b"x", w=3)
+            compared = await restored(cluster, second, dry_run=True)
+            assert compared.comparison == DryRunCounts(newer_in_backup=1, covered=1)
+        async with Loopback(tmp_path / "c", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put("both", b"there", w=3)
+            compared = await restored(cluster, second, dry_run=True)
+            assert compared.comparison == DryRunCounts(new=1, concurrent=1)
+            await restored(cluster, second)
+            assert set((await client.get("both", strict=True)).values) == {b"1", b"there"}
+
+    run(story())
+
+
+def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Path) -> None:
+    """A put after a restore must not reuse a dot that the node minted before it lost the key.
+
+    The backup brings back an early version. If the node continued counting from that version,
+    another owner that still has the later dots would discard the new write as already seen.
+    """
+
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put("k", b"1", w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            for value in (b"2", b"3", b"4"):
+                await client.put("k", value, w=3)
+            await cluster.compared()  # otherwise anti-entropy restores the deleted key
+            state = next(iter(cluster.states_of(b"k").values()))
+            [version] = decode(state or b"").versions
+            minter = next(s for s in cluster.nodes.values() if version.dot.writer.startswith(s.me))
+            replica = minter.node.replica
+            del replica.maps[partition_of(b"k", 8)][b"k"]  # as if the key was reaped or moved away
+            replica.lives.forget(b"k")
+            await restored(cluster, where)
+            held = decode(replica.maps[partition_of(b"k", 8)][b"k"])
+            assert [v.payload for v in held.versions] == [b"1"], "old value not restored"
+            await client.put("k", b"after", w=3)
+            found = await client.get("k", r=3, strict=True)
+            assert b"after" in found.values
+            await client.put("k", b"last", context=found.context, w=3)
+            assert (await client.get("k", r=3, strict=True)).values == (b"last",)
+
+    run(story())
+
+
+def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.1)
+
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"k{i}": b"v" for i in range(50)}, w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+        async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
+            await cluster.kill_node("n2")
+            assert await restored(cluster, where) == RestoreResult(50, ["n2"])
+            await cluster.kill_node("n3")
+            with pytest.raises(UnavailableError, match="n2, n3 failed") as caught:
+                await restored(cluster, where)
+            assert (caught.value.required, caught.value.alive) == (2, 1)
+            assert "nothing was applied" not in str(caught.value)
+            with pytest.raises(UnavailableError):
+                await restored(cluster, where, dry_run=True)
+
+    run(story())
+
+
+def test_restore_retries_only_temporary_refusals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put("k", b"v", w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            refusals = [Refused(code, "not now") for code in (Code.OVERLOADED, Code.NOT_READY)]
+            server = cluster.nodes["n1"]
+            original = server._check_envelope
+
+            def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
+                now = kind == Merge.KIND and refusals
+                return refusals.pop() if now else original(connection, kind, fields)
+
+            monkeypatch.setattr(server, "_check_envelope", judge)
+            assert await restored(cluster, where) == RestoreResult(1, []) and not refusals
+            refusals.append(Refused(Code.OTHER_EPOCH, "another ring"))
+            assert await restored(cluster, where) == RestoreResult(1, []) and not refusals
+            refusals.append(Refused(Code.FORBIDDEN, "never"))
+            assert await restored(cluster, where) == RestoreResult(1, ["n1"])
+
+    run(story())
+
+
+def test_backup_stays_unfinished_if_w_nodes_are_missing(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put("k", b"v", w=3)
+            await cluster.kill_node("n1")
+            where = await back_up(cluster, tmp_path / "backups")
+            assert opened(str(where))[1].origin.missing == ["n1"]
+            await cluster.kill_node("n2")
+            with pytest.raises(UnavailableError, match="3 of 5 nodes"):
+                await back_up(cluster, tmp_path / "backups")
+            states = [one.state for one in listing(str(tmp_path / "backups"))]
+            assert sorted(states) == ["unfinished", "whole"]
+
+    run(story())
+
+
+def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Cancelling a backup also releases its writer threads, which wait for pages from the loop."""
+    read_page = Reader._page
+
+    async def slowly(reader: Reader, *args: Any) -> Any:
+        await asyncio.sleep(0.2)
+        return await read_page(reader, *args)
+
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"k{i}": b"v" for i in range(50)}, w=3)
+            monkeypatch.setattr(Reader, "_page", slowly)
+            task = asyncio.create_task(back_up(cluster, tmp_path / "backups"))
+            await asyncio.sleep(0.3)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert [one.state for one in listing(str(tmp_path / "backups"))] == ["unfinished"]
+
+    began = runtime.monotonic()
+    run(story())
+    assert runtime.monotonic() - began < 10
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("made")
+
+    async def story() -> Path:
+        async with Loopback(folder / "a", nodes=3, settings=SMALL) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"k{i}": b"v" * 50 for i in range(100)}, w=3)
+            return await back_up(cluster, folder / "backups")
+
+    return run(story())
+
+
+@pytest.fixture
+def copy(source: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(source, tmp_path / "backups" / source.name))
+
+
+def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_path: Path) -> None:
+    file = sorted(copy.glob("p*.arrow"))[-1]
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.write_bytes(content)
+    path = f"{copy.name}/{file.name}"
+    assert verify(*opened(str(copy)), ignore).keys() == {path}
+
+    async def story() -> None:
+        async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
+            with pytest.raises(BackupRefusedError, match=file.name) as caught:
+                await restored(cluster, copy)
+            assert caught.value.damaged.keys() == {path}
+            assert not any(any(s.node.replica.maps) for s in cluster.nodes.values())
+
+    run(story())
+
+
+def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, source: Path) -> None:
+    first, second = sorted(copy.glob("p*.arrow"))[:2]
+    first.unlink()
+    first.symlink_to(a_file(source))  # same content, but outside the backup
+    second.unlink()
+    damaged = verify(*opened(str(copy)), ignore)
+    assert damaged.keys() == {f"{copy.name}/{first.name}", f"{copy.name}/{second.name}"}
+
+
+def test_backup_in_newer_format_is_refused(copy: Path) -> None:
+    reseal(copy, format=2, tomorrow={})
+    with pytest.raises(BackupRefusedError, match=r"format 2, but .* up to format 1"):
+        opened(str(copy))
+    [listed] = listing(str(copy.parent))
+    assert listed.state == "newer format" and "format 2" in listed.problem
+
+
+@pytest.mark.parametrize("name", ["../p00001.arrow", "/p00001.arrow", "p1.arrow", "x/p00001.arrow"])
+def test_manifest_with_invalid_file_name_is_refused(copy: Path, name: str) -> None:
+    content = unseal((copy / "MANIFEST").read_bytes())
+    some = next(iter(content["files"].values()))
+    reseal(copy, files={**content["files"], name: some})
+    with pytest.raises(BackupRefusedError):
+        opened(str(copy))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"kind": "something else"},
+        {"format": 0},
+        {"format": "1"},
+        {"files": {"p00001.arrow": [-1.5, "x", 1]}},
+        {"files": {"p00008.arrow": [1, "x", 1]}},
+        {"files": []},
+        {"counts": {"keys": "1"}},
+        {"counts": {"keys": 1, "values": 1, "tombstones": -1}},
+        {"origin": {}},
+    ],
+)
+def test_manifest_with_invalid_field_is_refused(copy: Path, changes: dict[str, Any]) -> None:
+    reseal(copy, **changes)
+    with pytest.raises(BackupRefusedError):
+        opened(str(copy))
+    assert [one.state for one in listing(str(copy.parent))] == ["damaged"]
+
+
+def test_a_changed_manifest_is_refused(copy: Path) -> None:
+    text = (copy / "MANIFEST").read_text()
+    (copy / "MANIFEST").write_text(text.replace('"n": 3', '"n": 4'))
+    with pytest.raises(BackupRefusedError, match="checksum"):
+        opened(str(copy))
+
+
+def test_an_unfinished_backup_is_never_used(copy: Path) -> None:
+    (copy / "MANIFEST").unlink()
+    with pytest.raises(BackupRefusedError, match="never finished"):
+        opened(str(copy))
+
+
+def test_path_without_backup_is_reported_as_not_found(copy: Path, tmp_path: Path) -> None:
+    for where in (
+        tmp_path / "nowhere" / copy.name,
+        copy.parent / "other-20260101T000000Z",
+        copy / "x",
+    ):
+        with pytest.raises(BackupNotFoundError):
+            opened(str(where))
+    with pytest.raises(BackupNotFoundError):
+        listing(str(tmp_path / "nowhere"))
+    assert not (tmp_path / "nowhere").exists()
+    with pytest.raises(BackupError, match="cannot hold backups"):
+        listing("nothing://at/all")
+
+
+def test_a_backup_that_is_a_link_is_refused(copy: Path, source: Path) -> None:
+    link = copy.parent / "linked-20260101T000000Z"
+    link.symlink_to(source)
+    with pytest.raises((BackupError, BackupNotFoundError)):
+        opened(str(link))
+    assert {one.name: one.state for one in listing(str(copy.parent))}[link.name] == "damaged"
+
+
+@pytest.mark.parametrize("change", ["key", "order", "state", "hint"])
+def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, change: str) -> None:
+    """Verification rejects a misplaced key, unsorted keys, an invalid state and a hint."""
+    from dynamo_ray.storage.codec import Record
+    from dynamo_ray.storage.locations import open_location
+    from dynamo_ray.storage.snapshot import write_arrow
+
+    folder, backup = opened(str(copy))
+    partition = min(backup.files)
+    columns = archive.read_file(folder, backup, partition)
+    records = [Record(*row) for row in zip(*columns, strict=True)]
+    first = records[0]
+    if change == "key":
+        elsewhere = next(k for i in range(99) if partition_of(k := b"e%d" % i, 8) != partition)
+        records = sorted([*records[1:], first._replace(key=elsewhere)], key=lambda r: r.key)
+    elif change == "order":
+        records.reverse()
+    elif change == "state":
+        records[0] = first._replace(state=(first.state or b"") + b"\0")
+    else:
+        records[0] = first._replace(hints=bytes(8))
+    written = write_arrow(open_location(str(copy.parent)), backup.path(partition), records)
+    assert written is not None
+    files = {f"p{p:05d}.arrow": list(s) for p, s in {**backup.files, partition: written}.items()}
+    reseal(copy, files=files)
+    assert verify(*opened(str(copy)), ignore).keys() == {backup.path(partition)}
+
+
+def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("x")
+
+    async def story() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
+            with pytest.raises(BackupError):
+                await back_up(cluster, tmp_path / "file")
+
+    run(story())
+
+
+def test_backup_path_is_split_into_place_and_name() -> None:
+    name = "carts-20260101T000000Z"
+    assert backups._parent_and_name(f"/a/b/{name}/") == ("/a/b", name)
+    assert backups._parent_and_name(f"/{name}") == ("/", name)
+    assert backups._parent_and_name(name) == (".", name)
+    assert backups._parent_and_name(f"s3://b/x/{name}?region=eu") == ("s3://b/x?region=eu", name)

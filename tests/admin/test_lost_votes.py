@@ -1,0 +1,82 @@
+"""Tests that exact keys whose votes are lost are refused until an operator accepts the loss."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.admin.votes import Losses, accept_losses, losses
+from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.server.node.server import NodeServer
+from tests.support.loopback import Loopback, run
+
+SETTINGS = Settings(partitions=8)
+
+
+def test_accept_loss_names_nodes_that_do_not_support_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    as_now = NodeServer._repair
+
+    def as_before(self: NodeServer, connection: Any, call: int, fields: list[Any]) -> None:
+        as_now(self, connection, call, fields if len(fields) == 1 else [])
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
+            await cluster.settled()
+            for name in ("n1", "n2"):
+                await cluster.kill_node(name)
+                shutil.rmtree(tmp_path / name / "exact")
+                await cluster.start_node(name, first_start=False)
+            await cluster.settled()
+            monkeypatch.setattr(NodeServer, "_repair", as_before)
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            with pytest.raises(BadRequestError, match="n1, n2, n3 refused the request to accept"):
+                await accept_losses(inside)
+
+    run(story())
+
+
+def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
+            await cluster.settled()
+            exact = (await cluster.connect()).exact
+            for number in range(20):
+                await exact.put(f"k{number}", b"%d" % number)
+
+            for name in ("n1", "n2"):
+                await cluster.kill_node(name)
+                shutil.rmtree(tmp_path / name / "exact")
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            assert set((await losses(inside)).away) == {"n1", "n2"}
+            assert set((await accept_losses(inside)).away) == {"n1", "n2"}
+
+            for name in ("n1", "n2"):
+                await cluster.start_node(name, first_start=False)
+            await cluster.settled()
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            lost = Losses({"n1": 8, "n2": 8})
+            for _ in range(400):  # a node without votes first checks whether its peers have any
+                if await losses(inside) == lost:
+                    break
+                await asyncio.sleep(0.05)
+            assert await losses(inside) == lost
+            with pytest.raises(UnavailableError):
+                await exact.put("new", b"refused")
+
+            assert await accept_losses(inside) == Losses({})
+            found = await exact.get_many([f"k{number}" for number in range(20)])
+            assert [one.value for one in found.values()] == [b"%d" % n for n in range(20)]
+            assert (
+                await exact.put("k1", b"more")
+            ).version > VERSION_GAP  # above every earlier version
+
+    run(story())

@@ -1,0 +1,545 @@
+"""Tests of what a restore reports, and of a restore that overwrites later changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo_ray.admin.backup import opened
+from dynamo_ray.admin.exact import Values
+from dynamo_ray.admin.restore import ClusterInternals, RestoreResult, _Restorer, restore
+from dynamo_ray.admin.restore_report import RestoreCounts as Counts
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.content import VERSION_GAP
+from dynamo_ray.core.exact.cutoffs import Compactor
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
+from dynamo_ray.resolvers import last_write_wins
+from tests.admin.test_backup import back_up, ignore, reseal
+from tests.support.loopback import Loopback, run, until
+
+SMALL = Settings(partitions=4)
+
+
+class Site:
+    """A cluster with a client, and with the backup that was made last."""
+
+    def __init__(self, cluster: Loopback, client: AsyncClient) -> None:
+        self.cluster, self.client, self.where = cluster, client, Path()
+
+    async def back_up(self) -> None:
+        self.where = await back_up(self.cluster, self.cluster.folder / "backups")
+
+    async def restore(self, dry_run: bool = False, **options: Any) -> RestoreResult:
+        inside = ClusterInternals(self.cluster.charter, self.cluster.view(), self.cluster.secrets)
+        return await restore(inside, *opened(str(self.where)), ignore, dry_run, **options)
+
+    async def predicted(self, **options: Any) -> tuple[Counts, Counts, Counts]:
+        """Restore after a dry run, check that both report the same, and return the counts."""
+        reports = [await self.restore(dry_run, **options) for dry_run in (True, False)]
+        dry, real = [
+            (x.ordinary, x.shared, x.exact.counts if x.exact else Counts()) for x in reports
+        ]
+        assert dry == real
+        return real
+
+    async def values(self, key: str) -> set[bytes]:
+        return set((await self.client.get(key, r=3, strict=True)).values)
+
+    async def converged(self, *keys: bytes) -> None:
+        await until(lambda: not self.cluster.hints() and not self.cluster.differing(keys))
+
+
+@pytest.fixture
+def story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.1)
+
+    def tell(scenario: Any, nodes: int = 3, settings: Settings = SMALL) -> None:
+        async def with_cluster() -> None:
+            async with Loopback(tmp_path, nodes=nodes, settings=settings) as cluster:
+                await scenario(Site(cluster, await cluster.connect(timeout_s=20)))
+
+        run(with_cluster())
+
+    return tell
+
+
+async def make_mistakes(site: Site) -> None:
+    """Back up three keys of each kind. Then change one, delete one, and create one."""
+    client = site.client
+    for name in ("same", "changed", "deleted"):
+        await client.put(name, b"good", w=3)
+        await client.exact.put(name, b"good")
+        await client.shared_set(f"set:{name}").update(["a", "b"])
+    await site.back_up()
+    for name in ("changed", "later"):
+        await client.put(name, b"oops", w=3)
+        await client.exact.put(name, b"oops")
+        await client.shared_set(f"set:{name}").add("oops")
+    await client.shared_set("set:changed").discard("a")
+    await client.delete("deleted", w=3)
+    await client.exact.delete("deleted")
+    await client.shared_set("set:deleted").delete_key()
+
+
+def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        await make_mistakes(site)
+        assert await site.predicted() == (Counts(present=1, stay_deleted=1, keep_newer=1),) * 3
+        done = await site.restore()
+        assert done.not_restored == 6 and "6 keys" in done.advice()
+        assert done.advice().endswith("overwrite=True")
+
+    story(scenario)
+
+
+def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        client = site.client
+        await make_mistakes(site)
+        seen = (await client.exact.get("changed")).version
+        await site.restore(dry_run=True, overwrite=True)
+        assert await site.values("changed") == {b"oops"} and not await site.values("deleted")
+        assert (await client.exact.get("changed")).version == seen
+
+        counts = Counts(restored=1, overwritten=1, present=1, only_in_cluster=1)
+        assert await site.predicted(overwrite=True) == (counts,) * 3
+        for _ in range(2):  # a merge of the same backup adds nothing
+            for name in ("same", "changed", "deleted", "later"):
+                value, items = (b"oops", {"oops"}) if name == "later" else (b"good", {"a", "b"})
+                assert len((await client.get(name, r=3)).siblings) == 1
+                assert await site.values(name) == {value}
+                assert (await client.exact.get(name)).value == value
+                assert await client.shared_set(f"set:{name}").read() == items
+            assert await site.predicted() == (Counts(present=3),) * 3
+        assert (await client.exact.get("changed")).version > seen
+
+        states = site.cluster.states_of(b"changed"), site.cluster.states_of(b"set:changed")
+        again = await site.restore(overwrite=True)
+        assert again.exact and not again.exact.written and not again.advice()
+        assert states == (
+            site.cluster.states_of(b"changed"),
+            site.cluster.states_of(b"set:changed"),
+        )
+        await client.put("changed", b"next", w=3)
+        assert await site.values("changed") == {b"next"}
+
+    story(scenario)
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("partitions", [1, 2, 16])
+def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
+    story: Any, tmp_path: Path, partitions: int, overwrite: bool
+) -> None:
+    values = {f"{kind}:{i}": b"v" for kind in "pq" for i in range(40)}
+
+    async def scenario(site: Site) -> None:
+        await site.client.put_many(values, w=3)
+        await site.client.exact.put_many(values)
+        await site.back_up()
+        async with Loopback(tmp_path / "b", 3, settings=Settings(partitions=partitions)) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            await other.client.put("q:new", b"v", w=3)
+            await other.client.exact.put("q:new", b"v")
+            counts = await other.predicted(overwrite=overwrite, prefix=b"p:")
+            assert counts == (Counts(restored=40), Counts(), Counts(restored=40))
+            for found in (
+                await other.client.get_many(values),
+                await other.client.exact.get_many(values),
+            ):
+                assert [key for key in values if found[key].found] == list(values)[:40]
+            before = await site.client.exact.get("p:0")
+            assert (await other.client.exact.get("p:0")).version > before.version + 10**9
+
+    story(scenario)
+
+
+def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        client = site.client
+        for value in (b"2", b"3", b"1"):
+            await client.put("siblings", value, CONCURRENT, w=3)
+            await asyncio.sleep(0.01)
+        await client.put("plain", b"good", w=3)
+        await client.put("mortal", b"good", ttl_s=8, w=3)
+        await client.put("expired", b"old", ttl_s=1, w=3)
+        await client.put("tombstone", b"x", w=3)
+        await client.delete("tombstone", w=3)
+        await site.back_up()
+        await client.put("siblings", b"oops", w=3)
+        await client.put("plain", b"oops", CONCURRENT, ttl_s=100, w=3)
+        await client.put_many(dict.fromkeys(["mortal", "expired", "tombstone"], b"new"), w=3)
+        await asyncio.sleep(2)
+        counts, _, _ = await site.predicted(overwrite=True)
+        assert counts == Counts(overwritten=3, only_in_cluster=2)
+        found = await client.get("siblings", r=3)
+        assert sorted(found.values) == [b"1", b"2", b"3"]
+        assert last_write_wins(found.siblings) == b"1"
+        assert await site.values("plain") == await site.values("mortal") == {b"good"}
+        assert await site.values("expired") == await site.values("tombstone") == {b"new"}
+        await asyncio.sleep(6.5)
+        assert not await site.values("mortal") and await site.values("plain")
+
+    story(scenario)
+
+
+def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(story: Any) -> None:
+    times = Times(grace_s=3, purge_s=1, timeout_s=0.5, timeout_max_s=0.5, linger_s=0.2)
+
+    async def scenario(site: Site) -> None:
+        await make_mistakes(site)
+        gone = b"deleted", b"set:deleted"
+        await until(lambda: not any(any(site.cluster.states_of(key).values()) for key in gone))
+        await site.restore(overwrite=True)
+        await asyncio.sleep(10)  # the old writers are removed from the clocks
+        for name in ("changed", "deleted"):
+            assert await site.values(name) == {b"good"}
+            items = site.client.shared_set(f"set:{name}")
+            await items.discard("b")
+            await items.add("c")
+            assert await items.read() == {"a", "c"}
+
+    story(scenario, settings=Settings(partitions=4, times=times))
+
+
+def test_the_mistake_does_not_return_from_a_node_that_was_down(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        client, cluster = site.client, site.cluster
+        await make_mistakes(site)
+        await site.converged(b"set:changed", b"set:deleted")
+        await cluster.kill_node("n1")
+        for name in ("n2", "n3"):  # as if the tombstone had been removed only there
+            del cluster.nodes[name].node.replica.maps[partition_of(b"deleted", 4)][b"deleted"]
+        assert (await site.restore(overwrite=True)).behind == ["n1"]
+        await cluster.start_node("n1", first_start=False)
+        await cluster.settled()
+        await site.converged(b"changed", b"deleted", b"set:changed", b"set:deleted")
+        for name in ("changed", "deleted"):
+            assert await site.values(name) == {b"good"}
+            assert (await client.exact.get(name)).value == b"good"
+            assert await client.shared_set(f"set:{name}").read() == {"a", "b"}
+
+    story(scenario)
+
+
+def test_the_mistake_does_not_return_from_the_hints_of_stand_ins(
+    story: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(site: Site) -> None:
+        cluster = site.cluster
+        await site.client.put("k", b"good", w=3)
+        await site.back_up()
+        owners = cluster.owners_of(b"k")
+        with monkeypatch.context() as patch:
+            patch.setattr("dynamo_ray.core.replica.replica.Replica._deliver", lambda *_: [])
+            for name in owners:
+                await cluster.kill_node(name)
+            await asyncio.sleep(3)
+            await site.client.put("k", b"oops", CONCURRENT)
+            for name in owners:
+                await cluster.start_node(name, first_start=False)
+            await cluster.settled()
+            assert not any(b"oops" in (cluster.states_of(b"k")[name] or b"") for name in owners)
+            assert (await site.restore(overwrite=True)).ordinary == Counts(overwritten=1)
+        await site.converged(b"k")
+        assert await site.values("k") == {b"good"}
+
+    story(scenario, nodes=5)
+
+
+def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        keys = [f"k{i}" for i in range(20)]
+        await site.client.put_many(dict.fromkeys(keys, b"good"), w=3)
+        await site.back_up()
+        await site.client.put_many(dict.fromkeys(keys, b"oops"), w=3)
+        for name in ("n1", "n2"):
+            await site.cluster.kill_node(name)
+        before = [site.cluster.states_of(key.encode()) for key in keys]
+        with pytest.raises(UnavailableError, match="3 of 5 nodes"):
+            await site.restore(overwrite=True)
+        assert before == [site.cluster.states_of(key.encode()) for key in keys]
+
+    story(scenario, nodes=5)
+
+
+def test_a_repetition_completes_an_overwrite_that_reached_one_owner(
+    story: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    merge = _Restorer._merge
+
+    async def at_one_owner(self: _Restorer, batch: Any) -> None:
+        await merge(self, batch._replace(owners=batch.owners[:1]))
+
+    async def scenario(site: Site) -> None:
+        await site.client.put("k", b"good", w=3)
+        await site.back_up()
+        await site.client.put("k", b"oops", w=3)
+        await site.cluster.compared()
+        with monkeypatch.context() as patch, pytest.raises(UnavailableError):
+            patch.setattr(_Restorer, "_merge", at_one_owner)
+            await site.restore(overwrite=True)
+        assert len(site.cluster.differing([b"k"])) == 1
+        assert (await site.restore(overwrite=True)).ordinary == Counts(present=1)
+        assert not site.cluster.differing([b"k"]) and await site.values("k") == {b"good"}
+
+    story(scenario)
+
+
+def test_overwritten_shared_values_resist_old_copies_and_stay_usable(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        client = site.client
+        items, fields = client.shared_set("set"), client.shared_dict("dict")
+        flag, mortal = client.shared_flag("flag"), client.shared_set("mortal", ttl_s=5)
+        await items.update(["a", "b"])
+        await fields.update({"x": 1, "y": 2})
+        await flag.set()
+        await mortal.add("a")
+        await client.shared_set("plain later").add("a")
+        await site.back_up()
+        await items.add("oops")
+        with_oops = (await client.get("set", r=3)).values
+        await items.clear()
+        await items.add("oops too")
+        with_oops += (await client.get("set", r=3)).values
+        await fields.update({"x": 9, "z": 9})
+        await flag.clear()
+        await client.shared_set("mortal").add("oops")
+        await (await site.cluster.connect()).put("plain later", b"oops", w=3)
+        assert (await site.predicted(overwrite=True))[1] == Counts(overwritten=5)
+
+        for payload in with_oops:  # as from folds that began before the restore
+            await client.put("set", payload, CONCURRENT, w=3)
+        assert await items.read() == {"a", "b"}
+        assert await fields.read() == {"x": 1, "y": 2} and await flag.is_set()
+        assert await mortal.read() == await client.shared_set("plain later").read() == {"a"}
+        await items.discard("a")
+        await items.add("oops")
+        await fields.update({"x": 3})
+        assert await items.read() == {"b", "oops"} and await fields.read() == {"x": 3, "y": 2}
+        await site.restore(overwrite=True)
+        assert await items.read() == {"a", "b"}
+        await asyncio.sleep(5)
+        assert not await mortal.read()
+
+    story(scenario)
+
+
+def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out(
+    story: Any,
+) -> None:
+    async def scenario(site: Site) -> None:
+        exact = site.client.exact
+        await exact.put("forever", b"v")
+        await exact.put_many(dict.fromkeys(["shortened", "extended", "running"], b"v"), ttl_s=1000)
+        await exact.put("lock", b"old holder", ttl_s=2)
+        await site.back_up()
+        await exact.put_many({"forever": b"v", "shortened": b"v"}, ttl_s=20)
+        await exact.renew("extended", ttl_s=5000)
+        await asyncio.sleep(3)
+        await exact.put("lock", b"new holder", if_absent=True, ttl_s=20)
+        counts = Counts(overwritten=3, present=1, only_in_cluster=1)
+        assert (await site.predicted(overwrite=True))[2] == counts
+        found = await exact.get_many(["forever", "shortened", "extended", "lock"])
+        assert found["forever"].left_s is None and (found["shortened"].left_s or 0) > 900
+        assert 900 < (found["extended"].left_s or 0) <= 1000
+        assert found["lock"].value == b"new holder"
+        assert (await site.predicted(overwrite=True))[2] == Counts(present=4, only_in_cluster=1)
+
+    story(scenario)
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_a_lease_that_ran_out_takes_no_lock_in_another_cluster(
+    story: Any, tmp_path: Path, overwrite: bool
+) -> None:
+    async def scenario(site: Site) -> None:
+        for _ in range(3):
+            await site.client.exact.put("lock", b"old holder", ttl_s=2)
+        await site.back_up()
+        await asyncio.sleep(3)
+        async with Loopback(tmp_path / "b", 3, settings=SMALL) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            await other.client.exact.put("lock", b"new holder", if_absent=True, ttl_s=100)
+            counts = Counts(only_in_cluster=1) if overwrite else Counts(without_value=1)
+            assert (await other.predicted(overwrite=overwrite))[2] == counts
+            found = await other.client.exact.get("lock")
+            assert (found.value, found.version) == (b"new holder", 1)
+
+    story(scenario)
+
+
+def test_a_dry_run_tells_older_from_newer_tombstones(story: Any, tmp_path: Path) -> None:
+    writes = {"older": 1, "equal": 2, "newer": 3}
+
+    async def scenario(site: Site) -> None:
+        for _ in range(3):
+            await site.client.exact.put_many(dict.fromkeys(writes, b"good"))
+        await site.back_up()
+        async with Loopback(tmp_path / "b", 3, settings=SMALL) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            for key, count in writes.items():
+                for _ in range(count):
+                    await other.client.exact.put(key, b"other")
+                await other.client.exact.delete(key)
+            await cluster.kill_node(cluster.owners_of(b"older")[0])
+            assert (await other.predicted())[2] == Counts(restored=1, stay_deleted=2)
+
+    story(scenario)
+
+
+def test_an_overwritten_root_does_not_outlive_its_parts(story: Any) -> None:
+    root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
+
+    async def scenario(site: Site) -> None:
+        exact = site.client.exact
+        await exact.put_many({root: b"good", part: b"good"}, ttl_s=60)
+        await site.back_up()
+        await exact.put(root, b"oops", ttl_s=60)
+        await asyncio.sleep(10)
+        await site.predicted(overwrite=True)
+        assert all((one.left_s or 0) > 55 for one in (await exact.get_many([root, part])).values())
+
+    story(scenario)
+
+
+def test_a_restore_says_that_the_backup_lacks_exact_keys(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        await site.client.put("k", b"good", w=3)
+        await site.back_up()
+        assert not (await site.restore(overwrite=True)).advice()
+        await site.client.exact.put("k", b"oops")
+        assert not (await site.restore()).advice()
+        assert "has no exact keys" in (await site.restore(overwrite=True)).advice()
+        await site.back_up()
+        reseal(site.where, exact_lost=[0])
+        for overwrite in (False, True):
+            assert "of 1 of its partitions" in (await site.restore(overwrite=overwrite)).advice()
+
+    story(scenario)
+
+
+@pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
+@pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
+def test_a_set_of_first_seen_goes_back_as_a_whole(story: Any, mistake: str, prefix: bytes) -> None:
+    async def scenario(site: Site) -> None:
+        exact = site.client.exact
+        for key in "abc":
+            await exact.first_seen([key], name="ours")
+            await exact.first_seen([key], name="ours2")
+        await site.back_up()
+        if "forget" in mistake:
+            await exact.forget_seen("ours")
+        for key in "de" * ("claim" in mistake):
+            await exact.first_seen([key], name="ours")
+        await exact.first_seen(["d"], name="ours2")
+        before = (await exact.get("dynamo-ray:first-seen:id:ours")).version
+        await site.predicted(overwrite=True, prefix=prefix)
+        assert (await exact.get("dynamo-ray:first-seen:id:ours")).version > before + VERSION_GAP
+        assert await exact.first_seen([*"abcde"], name="ours") == [False] * 3 + [True] * 2
+        assert await exact.first_seen([*"abcde"], name="ours") == [False] * 5
+        assert await exact.first_seen([*"cd"], name="ours2") == [False, not prefix]
+
+    story(scenario)
+
+
+def test_the_id_of_a_set_is_restored_only_after_its_whole_log(
+    story: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written: list[bytes] = []
+    write = Values._write
+
+    async def recording(self: Values, kind: Any, rows: Any) -> set[bytes]:
+        written.extend(row.key for row in rows)
+        return await write(self, kind, rows)
+
+    async def scenario(site: Site) -> None:
+        exact = site.client.exact
+        for name in "xyz":
+            for key in "abcdef":
+                await exact.first_seen([key], name=name)
+        await site.back_up()
+        for name in "xyz":
+            await exact.forget_seen(name)
+        monkeypatch.setattr(Values, "_write", recording)
+        await site.restore(overwrite=True)
+        is_id = [b":id:" in key for key in written]
+        assert any(is_id) and is_id == sorted(is_id)
+
+    story(scenario)
+
+
+def test_a_merge_restores_no_set_whose_log_stays_deleted(story: Any, tmp_path: Path) -> None:
+    async def scenario(site: Site) -> None:
+        for key in "abc":
+            await site.client.exact.first_seen([key])
+        await site.back_up()
+        log = [key async for key in site.client.exact.keys("dynamo-ray:first-seen:log:")]
+        async with Loopback(tmp_path / "b", 3, settings=SMALL) as cluster:
+            other = Site(cluster, await cluster.connect(timeout_s=20))
+            other.where = site.where
+            await other.client.exact.put(log[1], b"")
+            await other.client.exact.delete(log[1])
+            assert (await other.predicted())[2].stay_deleted >= 2
+            assert not [key async for key in other.client.exact.keys("dynamo-ray:first-seen:id:")]
+
+    story(scenario)
+
+
+def test_a_restore_that_would_leave_a_set_incomplete_is_refused(story: Any) -> None:
+    async def scenario(site: Site) -> None:
+        await site.client.exact.first_seen(["a"], name="ours")
+        await site.client.put("k", b"good", w=3)
+        await site.back_up()
+        await site.client.put("k", b"oops", w=3)
+        with pytest.raises(BadRequestError, match="prefix 'dynamo-ray:first-seen:id:ours/'"):
+            await site.restore(overwrite=True, prefix=b"dynamo-ray:first-seen:log:")
+        reseal(site.where, exact_lost=[0])
+        with pytest.raises(BackupRefusedError, match="may be incomplete"):
+            await site.restore(overwrite=True)
+        assert await site.values("k") == {b"oops"}
+        await site.restore(overwrite=True, prefix=b"k")
+        assert await site.values("k") == {b"good"}
+
+    story(scenario)
+
+
+def test_outdated_values_of_a_returned_owner_do_not_count_after_a_compaction(
+    story: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", 2000)
+
+    def holders(cluster: Loopback) -> list[str]:
+        owners = {name: server.node.exact for name, server in cluster.nodes.items()}
+        return sorted(name for name, x in owners.items() if x and b"gone" in x.registers.maps[0])
+
+    async def scenario(site: Site) -> None:
+        cluster, exact = site.cluster, site.client.exact
+        await exact.put("saved", b"v")
+        await site.back_up()
+        await exact.put("gone", b"outdated")
+        await asyncio.sleep(1)
+        await cluster.kill_node("n3")
+        await exact.put("later", b"v")
+        await exact.delete("gone")
+        await until(lambda: not {"n1", "n2"}.intersection(holders(cluster)))
+        monkeypatch.setattr(Compactor, "may_begin", lambda *_: False)
+        await cluster.start_node("n3", first_start=False)
+        await cluster.settled()
+        assert holders(cluster) == ["n3"]
+
+        done = await site.restore(dry_run=True, overwrite=True)
+        assert done.exact and done.exact.counts == Counts(present=1, only_in_cluster=1)
+
+    story(scenario, settings=Settings(partitions=1))

@@ -1,0 +1,293 @@
+"""Tests of `load` and `dump` against a cluster."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from cli.bulk.commands import stopped_meanwhile
+from dynamo_ray.client import bulk_write as pouring
+from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.lifecycle import client_at
+from dynamo_ray.profiles.files import Profile, data_dir_of, save_profile
+from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
+from tests.server.node.test_capacity import little_memory
+from tests.support.loopback import Threaded
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Path:
+    folder = tmp_path / "tree"
+    (folder / "deep").mkdir(parents=True)
+    for i in range(300):
+        (folder / "deep" / f"file-{i}").write_bytes(f"value {i} ".encode() * i)
+    (folder / "binary").write_bytes(bytes(range(256)))
+    return folder
+
+
+def test_a_folder_is_loaded_and_counted(dr: Command, carts: Threaded, tree: Path) -> None:
+    done = dr("load", str(tree), "--json")
+    assert done.code == 0
+    assert (done.json["objects"], done.json["refused"]) == (301, 0)
+    assert dr("get", "binary").out == bytes(range(256))
+    assert dr("get", "deep/file-299").out == b"value 299 " * 299
+
+
+def test_load_lists_refused_files_and_exits_1(dr: Command, carts: Threaded, tree: Path) -> None:
+    (tree / "large").write_bytes(b"x" * (1024 * 1024 + 1))
+    done = dr("load", str(tree))
+    assert done.code == 1 and done.out == b""
+    assert "not loaded: 1" in done.err and "large: the value has 1,048,577 bytes" in done.err
+    assert dr("get", "large").code == 3
+    assert dr("load", str(tree), "--json").json["refusals"][0]["where"] == "large"
+
+
+def test_a_dry_run_writes_nothing(dr: Command, fragile: Threaded, tree: Path) -> None:
+    done = dr("load", str(tree), "--dry-run", "--json")
+    assert done.code == 0 and done.json["objects"] == 301 and done.json["dry_run"]
+    assert dr("get", "binary").code == 3
+    assert all(not node["keys"] for node in dr("status", "--json").json["nodes"])
+
+
+@pytest.mark.parametrize("ending", ["csv", "ndjson", "parquet"])
+def test_rows_are_loaded_from_csv_ndjson_and_parquet(
+    dr: Command, carts: Threaded, tmp_path: Path, ending: str
+) -> None:
+    file = tmp_path / f"rows.{ending}"
+    rows = [{"id": f"{ending}-{i}", "v": f"value {i}"} for i in range(600)]
+    if ending == "csv":
+        file.write_text("id,v\n" + "".join(f"{row['id']},{row['v']}\n" for row in rows))
+    elif ending == "ndjson":
+        file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    else:
+        import pyarrow as pa
+        import pyarrow.parquet as pq
+
+        pq.write_table(pa.Table.from_pylist(rows), file)
+    assert dr("load", str(file), "--key", "id", "--value", "v").code == 0
+    assert dr("get", f"{ending}-599").out == b"value 599"
+    assert dr("load", str(file), "--key", "id").code == 0
+    assert json.loads(dr("get", f"{ending}-0").out) == rows[0]
+
+
+def test_rows_with_duplicate_keys_are_counted_as_replaced(
+    dr: Command, carts: Threaded, tmp_path: Path
+) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("name,city\n" + "".join(f"{i},city-{i % 7}\n" for i in range(2000)))
+    planned = dr("load", str(file), "--key", "city", "--dry-run")
+    assert "1,993 of them would replace an earlier one with the same key, so 7" in planned.err
+    done = dr("load", str(file), "--key", "city", "--json")
+    assert (done.code, done.json["objects"], done.json["replaced"]) == (0, 2000, 1993)
+    assert "1,993 of them replaced an earlier one with the same key, so 7 are left" in done.err
+    assert len(dr("keys", "city-").out.splitlines()) == 7
+    alone = dr("load", str(file), "--key", "name", "--json", "--prefix", "name:")
+    assert (alone.json["objects"], alone.json["replaced"]) == (2000, 0)
+    assert "replace" not in alone.err and dr("get", "name:1999").code == 0
+    some = dr("load", str(file), "--key", "city", "--exact", "--if-absent", "--json")
+    assert (some.code, some.json["objects"], some.json["replaced"]) == (1, 7, 0)
+
+
+def test_load_of_dumped_siblings_keeps_all_values(
+    dr: Command, carts: Threaded, tmp_path: Path
+) -> None:
+    dr("put", "beside", "1")
+    dr("put", "beside", "2", "--concurrent")
+    file = str(tmp_path / "beside.ndjson")
+    dr("dump", file, "--prefix", "beside")
+    for options in ((), ("--dry-run",)):
+        loaded = dr("load", file, "--json", "--prefix", "other:", *options).json
+        assert (loaded["objects"], loaded["replaced"]) == (2, 0)
+    assert len(dr("get", "other:beside", "--all").lines) == 2
+
+
+def test_load_with_missing_key_column_exits_2(dr: Command, carts: Threaded, tmp_path: Path) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("id,v\n1,2\n")
+    done = dr("load", str(file))
+    assert done.code == 2 and "id, v" in done.err
+
+
+@pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet", "dump.csv"])
+def test_a_dump_loads_back_into_another_cluster(
+    dr: Command, carts: Threaded, fragile: Threaded, tmp_path: Path, name: str
+) -> None:
+    """A dump and load preserve non-UTF-8 bytes, empty values and siblings."""
+    file = str(tmp_path / name)
+    odd = b"caf\xe9".decode(errors="surrogateescape")
+    dr("put", odd, "-", "-c", "carts", stdin=b"\xff\x00")
+    dr("put", "dump-empty", "", "-c", "carts")
+    dr("put", "dump-two", "1", "-c", "carts")
+    dr("put", "dump-two", "2", "-c", "carts", "--concurrent")
+    dr("put", "dump-gone", "1", "-c", "carts")
+    dr("delete", "dump-gone", "-c", "carts")
+    dumped = dr("dump", file, "-c", "carts", "--json")
+    assert dumped.code == 0
+    assert dumped.json["values"] > dumped.json["keys"]
+    loaded = dr("load", file, "-c", "fragile", "--json")
+    assert loaded.code == 0 and loaded.json["objects"] == dumped.json["values"]
+    assert dr("get", odd, "-c", "fragile").out == b"\xff\x00"
+    assert dr("get", "dump-empty", "-c", "fragile").code == 0
+    two = dr("get", "dump-two", "--all", "-c", "fragile").lines
+    assert [line["utf8"] for line in two] == ["1", "2"]
+    assert dr("get", "dump-gone", "-c", "fragile").code == 3
+    again = dr("dump", "-", "-c", "fragile")
+    assert len(again.out.splitlines()) == dumped.json["values"] + 1
+
+
+def test_large_values_are_dumped(dr: Command, fragile: Threaded, tmp_path: Path) -> None:
+    folder = tmp_path / "large"
+    folder.mkdir()
+    for i in range(20):
+        (folder / f"file-{i}").write_bytes(b"x" * (1024 * 1024))
+    assert dr("load", str(folder), "--timeout", "10").code == 0
+    dumped = dr("dump", str(tmp_path / "large.parquet"), "--json")
+    assert (dumped.code, dumped.json["keys"]) == (0, 20)
+
+
+def test_dump_refuses_to_overwrite_file_without_option(
+    dr: Command, carts: Threaded, tmp_path: Path
+) -> None:
+    file = tmp_path / "dump.ndjson"
+    file.write_text("precious")
+    assert dr("dump", str(file)).code == 8
+    assert file.read_text() == "precious"
+    assert dr("dump", str(file), "--overwrite").code == 0
+    assert dr("dump", str(tmp_path / "dump.txt")).code == 2
+
+
+def test_incomplete_dump_fails_and_leaves_no_file(
+    dr: Command, fragile: Threaded, tmp_path: Path
+) -> None:
+    """`dump` fails if some partitions have no live owner."""
+    dr("load", str(Path(__file__).parent))
+    for node in ("n1", "n2", "n3", "n4"):
+        fragile.run(fragile.cluster.kill_node(node))
+    assert dr("dump", str(tmp_path / "dump.ndjson")).code == 4
+    assert not list(tmp_path.glob("*dump*"))
+
+
+def test_load_reads_stdin_and_dump_writes_stdout(
+    dr: Command, carts: Threaded, tmp_path: Path
+) -> None:
+    table = "piped;name\npiped-1;ä\n".encode("cp1252")
+    done = dr("load", "-", "--format", "csv", "--key", "piped", "--value", "name", stdin=table)
+    assert done.code == 0 and "--encoding" in done.err and "semicolons" in done.err
+    assert dr("get", "piped-1").out == b"\xe4"
+    table = table.replace(b"name", b"n\xe4me")
+    done = dr("load", "-", "--format", "csv", "--key", "piped", "--value", "näme", stdin=table)
+    assert done.code == 2 and "piped, n\\xe4me" in done.err and "--encoding" in done.err
+    options = ("--key", "piped", "--value", "näme", "--encoding", "cp1252", "--delimiter", ";")
+    assert dr("load", "-", "--format", "csv", *options, stdin=table).code == 0
+    assert dr("get", "piped-1").out == "ä".encode()
+    dumped = gzip.compress(dr("dump", "-").out)
+    again = dr("load", "-", "--dry-run", "--json", stdin=dumped)
+    assert again.code == 0 and again.json["objects"] > 0 and not again.json["refused"]
+
+
+def test_dump_and_load_use_utf8_in_any_locale(
+    dr: Command, dr_in_a_process: Command, fragile: Threaded, tmp_path: Path
+) -> None:
+    assert dr("put", "Käse", "ß").code == 0
+    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = dr_in_a_process("dump", "-", **plain)
+    assert done.code == 0 and '"key": "Käse", "value": "ß"'.encode() in done.out
+    file = tmp_path / "rows.csv"
+    file.write_text("Schlüssel,v\nKäse,2\n")
+    done = dr_in_a_process("load", str(file), "--key", "Schlüssel", "--value", "v", **plain)
+    assert done.code == 0 and dr("get", "Käse").out == b"2"
+
+
+def test_load_without_reachable_nodes_stops_and_prints_resume_option(
+    dr: Command, fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pouring, "RETRY_FOR_S", 1.0)
+    file = tmp_path / "rows.csv"
+    file.write_text("key,v\n" + "".join(f"{i},{i}\n" for i in range(100_000)))
+    for node in ("n1", "n2", "n3", "n4", "n5"):
+        fragile.run(fragile.cluster.kill_node(node))
+    done = dr("load", str(file), "--skip", "5000", "--json")
+    assert done.code == 4 and done.json["objects"] == 0
+    assert "0 can be reached" in done.err and "--skip 5000" in done.err
+
+
+def test_restart_hint_is_given_only_for_stopped_cluster(at_home: Path) -> None:
+    assert stopped_meanwhile("carts") == ""
+    create_or_read(data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
+    assert "restart it with `dynamo-ray start carts`" in stopped_meanwhile("carts")
+    save_profile(Profile("carts", "00" * 16, ["127.0.0.1:1"], "token"))
+    assert stopped_meanwhile("carts") == "", "a running cluster needs no hint"
+
+
+def test_load_into_full_cluster_stops_at_valid_resume_position(
+    dr: Command, tmp_path: Path, at_home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pouring, "RETRY_FOR_S", 1.0)
+    little_memory(monkeypatch, "10MB")
+    file = tmp_path / "rows.csv"
+    wide = "v" * 1000
+    file.write_text("key,v\n" + "".join(f"{i},{wide}\n" for i in range(30_000)))
+    with Threaded(tmp_path / "small", nodes=3) as threaded:
+        known_as("small", threaded)
+        done = dr("load", str(file), "--json")
+        assert done.code == 4 and "is at its memory limit" in done.err
+        passed = int(done.err.split("--skip ")[1])
+        assert 0 < passed <= done.json["objects"] < 20_000
+        with client_at(threaded.address, threaded.cluster.token) as client:
+            create_or_read = client.get_many([str(i) for i in range(passed)])
+            assert all(one.found for one in create_or_read.values())
+
+
+SAYS_THAT_IT_READS = """
+import io, os, sys
+class Input(io.FileIO):
+    def readinto(self, buffer):
+        os.write(2, b"reads\\n")
+        return super().readinto(buffer)
+sys.stdin = io.TextIOWrapper(io.BufferedReader(Input(0)))
+"""
+
+
+@pytest.mark.parametrize("source", ["file", "pipe"])
+def test_interrupted_load_exits_130_and_file_load_prints_position(
+    dr: Command, carts: Threaded, tmp_path: Path, source: str
+) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("key,v\n" + "".join(f"interrupted-{i},{i}\n" for i in range(300_000)))
+    command = [sys.executable, "-c", (SAYS_THAT_IT_READS + IN_A_PROCESS).format(root=str(ROOT))]
+    command += ["load"]
+    command += [str(file)] if source == "file" else ["-", "--format", "csv"]
+    silent, held = os.pipe()
+    loading = subprocess.Popen(
+        command,
+        stdin=silent,
+        stderr=subprocess.PIPE,
+        text=True,
+        # A process started in the background would ignore SIGINT.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
+    )
+    try:
+        if source == "file":
+            deadline = time.monotonic() + 40
+            while dr("get", "interrupted-2000").code and time.monotonic() < deadline:
+                time.sleep(0.1)
+        else:
+            assert loading.stderr and loading.stderr.readline() == "reads\n"
+        loading.send_signal(signal.SIGINT)
+        _, stderr = loading.communicate(timeout=20)
+    finally:
+        loading.kill()
+        os.close(silent)
+        os.close(held)
+    assert loading.returncode == 130 and "interrupted" in stderr and "Traceback" not in stderr
+    if source == "file":
+        passed = int(stderr.split("--skip ")[1])
+        assert passed > 0 and dr("get", f"interrupted-{passed - 1}").code == 0

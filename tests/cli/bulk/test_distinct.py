@@ -1,0 +1,35 @@
+"""Tests of counting repeated keys during a load."""
+
+from __future__ import annotations
+
+import random
+from tempfile import SpooledTemporaryFile
+from typing import Any
+
+import pytest
+
+from cli.bulk import distinct
+from cli.bulk.distinct import DuplicateCounter
+
+
+@pytest.mark.parametrize("bytes_in_memory", [8, distinct.PART_BYTES])
+def test_repeated_keys_are_counted(monkeypatch: pytest.MonkeyPatch, bytes_in_memory: int) -> None:
+    monkeypatch.setattr(distinct, "PART_BYTES", bytes_in_memory)
+    keys = [b"%d" % random.randrange(5000) for _ in range(10_000)]
+    counted = DuplicateCounter()
+    for at in range(0, len(keys), 100):
+        counted.add(keys[at : at + 100])
+    assert counted.repeated() == len(keys) - len(set(keys))
+    assert DuplicateCounter().repeated() == 0
+
+
+def test_full_disk_makes_count_unknown_instead_of_failing(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Full(SpooledTemporaryFile[bytes]):
+        def write(self, data: Any) -> int:
+            raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(distinct, "SpooledTemporaryFile", Full)
+    counted = DuplicateCounter()
+    for _ in range(2):
+        counted.add([b"a"])
+    assert counted.repeated() is None

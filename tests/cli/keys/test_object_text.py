@@ -1,0 +1,33 @@
+"""Tests of how `get` shows values of the codec "objects"."""
+
+from __future__ import annotations
+
+import sys
+from datetime import date
+
+import numpy
+import pyarrow
+import pytest
+
+from dynamo_ray.codecs.objects import encode
+from tests.cli.conftest import Command
+from tests.support.loopback import Threaded
+
+
+def test_only_a_terminal_gets_the_decoded_value(
+    dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = pyarrow.table({"\x1b[2J": [1]})  # Arrow prints the names of columns unescaped
+    value = encode({"seen": date(2026, 1, 2), "vector": numpy.zeros(768), "table": table})
+    dr("put", "user", "-", stdin=value)
+    dr("put", "user", "-", "--exact", stdin=value)
+    dr("put", "damaged", "-", stdin=value[:20])
+    assert dr("get", "user").out == value
+    assert dr("get", "--prefix", "user").out == b"user\t%b\n" % value
+    monkeypatch.setenv("NO_COLOR", "1")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    for arguments in (["user"], ["user", "--exact"], ["--prefix", "user"]):
+        out = dr("get", *arguments).out
+        assert b"{'seen': datetime.date(2026, 1, 2)," in out
+        assert len(out) < 400 and b"\x1b" not in out
+    assert dr("get", "damaged").out.startswith(rb"\xc1OBJ")

@@ -1,0 +1,181 @@
+"""Tests of `dynamo-ray top`: its layout at every size, and restoring the terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pty
+import re
+import select
+import signal
+import struct
+import subprocess
+import sys
+import termios
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from cli.monitor.screen import SHOWN_S, render_screen
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.summary import chart_series, story_of
+from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
+from tests.monitor.samples import counts, node, reading
+from tests.support.loopback import Threaded
+
+
+def history_of(nodes: int, killed: str = "n2") -> History:
+    """Return one minute of cluster history in which node `killed` is down for the last 30 s."""
+    history = History()
+    for second in range(60):
+        these = [node(f"n{number + 1}") for number in range(nodes)]
+        if second >= 30:
+            these = [NodeStatus(killed, "down") if n.name == killed else n for n in these]
+        metrics = {"c1": counts(50 * second)}
+        history.add(reading(1000.0 + second, *these, metrics=metrics))
+    return history
+
+
+def lines_of(history: History, width: int, height: float, ascii_only: bool = False) -> list[str]:
+    story = story_of(history)
+    assert story is not None
+    columns = chart_series(history, story.at - SHOWN_S)
+    shown = render_screen(story, columns, history.runs, width, height, ascii_only)
+    return [line.plain for line in shown]
+
+
+@pytest.mark.parametrize("nodes", [3, 30])
+@pytest.mark.parametrize("width, height", [(60, 20), (80, 24), (120, 40), (250, 60)])
+def test_top_fits_terminal_and_reports_down_node(nodes: int, width: int, height: int) -> None:
+    shown = lines_of(history_of(nodes), width, height)
+    assert len(shown) <= height and max(map(len, shown)) <= width
+    assert "n2 is down; reads and writes go on." in " ".join(" ".join(shown).split())
+    [row] = [line for line in shown if line.startswith("n2 ") and "╳" in line]
+    assert row.split()[1] == "down" and "━" in row
+
+
+def test_top_marks_an_estimated_number_of_keys() -> None:
+    history = History()
+    nodes = node("n1", live_keys=7000, live_keys_estimated=True), node("n2", live_keys=8000)
+    history.add(reading(1000.0, *nodes))
+    shown = " ".join(lines_of(history, 120, 40))
+    assert " ~7,000" in shown and " 8,000" in shown
+
+
+def test_top_in_tiny_terminal_keeps_summary_sentence() -> None:
+    shown = lines_of(history_of(30), 40, 6)
+    assert len(shown) <= 6 and max(map(len, shown)) <= 40
+    assert "n2 is down; reads and writes go on." in shown[1]
+
+
+def test_top_lists_troubled_members_first() -> None:
+    shown = lines_of(history_of(30, killed="n29"), 80, 24)
+    head = next(place for place, line in enumerate(shown) if line.startswith("MEMBER"))
+    assert shown[head + 1].startswith("n29")
+    assert any(re.fullmatch(r"and \d+ more", line) for line in shown)
+
+
+def test_top_lists_events_with_time() -> None:
+    clock = time.strftime("%H:%M:%S", time.localtime(1030))
+    assert f"{clock}  n2 does not answer any more" in lines_of(history_of(3), 80, 24)
+
+
+def test_top_draws_only_observed_time_span() -> None:
+    history = History()
+    for second in range(31):
+        history.add(reading(1000.0 + second, metrics={"c1": counts(50 * second)}))
+    shown = lines_of(history, 120, 24)
+    [requests] = [line for line in shown if line.startswith("requests")]
+    assert requests.endswith("█" * 30) and "30 s ago" in "".join(shown)
+
+
+def test_top_uses_ascii_in_terminal_without_unicode() -> None:
+    shown = "".join(lines_of(history_of(3), 80, 24, ascii_only=True))
+    assert shown.isascii() and "XXXX" in shown
+
+
+def test_top_in_pipe_prints_once(dr: Command, carts: Threaded) -> None:
+    done = dr("top")
+    assert done.code == 0 and b"\x1b" not in done.out
+    text = done.out.decode()
+    assert "All is well" in text and [line for line in text.splitlines() if line.startswith("n5 ")]
+
+
+class Terminal:
+    """Runs `dynamo-ray top` on a pseudo-terminal."""
+
+    def __init__(self) -> None:
+        self.screen, inside = pty.openpty()
+        self.resize(80, 24)
+        self.before = termios.tcgetattr(self.screen)
+        code = IN_A_PROCESS.format(root=str(ROOT))
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", code, "top"],
+            stdin=inside,
+            stdout=inside,
+            stderr=inside,
+            env={**os.environ, "TERM": "xterm", "COLUMNS": "80"},  # some shells export COLUMNS
+            start_new_session=True,
+        )
+        os.close(inside)
+        self.seen = b""
+
+    def resize(self, width: int, height: int) -> None:
+        fcntl.ioctl(self.screen, termios.TIOCSWINSZ, struct.pack("HHHH", height, width, 0, 0))
+
+    def until(self, words: bytes) -> bytes:
+        """Read the screen until `words` appear and return the new output. Fail after 100 s."""
+        start, deadline = len(self.seen), time.monotonic() + 100
+        while words not in self.seen[start:]:
+            ready, _, _ = select.select([self.screen], [], [], deadline - time.monotonic())
+            assert ready, self.seen[-3000:]
+            self.seen += os.read(self.screen, 65536)
+        return self.seen[start:]
+
+
+@pytest.fixture
+def terminal(carts: Threaded) -> Iterator[Terminal]:
+    opened = Terminal()
+    try:
+        yield opened
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            opened.process.kill()
+        opened.process.wait()
+        os.close(opened.screen)
+
+
+@pytest.mark.parametrize("ending", [b"q", signal.SIGINT, signal.SIGTERM])
+def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) -> None:
+    terminal.until(b"All is well")
+    assert termios.tcgetattr(terminal.screen) != terminal.before
+    if isinstance(ending, bytes):
+        os.write(terminal.screen, ending)
+    else:
+        terminal.process.send_signal(ending)
+    terminal.until(b"\x1b[?1049l")  # leaves the alternate screen
+    assert terminal.process.wait(60) == 0
+    assert termios.tcgetattr(terminal.screen) == terminal.before
+
+
+def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
+    terminal.until(b"All is well")
+    terminal.process.send_signal(signal.SIGTSTP)
+    terminal.until(b"\x1b[?1049l")
+    _, state = os.waitpid(terminal.process.pid, os.WUNTRACED)
+    assert os.WIFSTOPPED(state)
+    assert termios.tcgetattr(terminal.screen) == terminal.before
+    terminal.process.send_signal(signal.SIGCONT)
+    terminal.until(b"All is well")
+    os.write(terminal.screen, b"q")
+    assert terminal.process.wait(60) == 0
+
+
+def test_top_redraws_after_terminal_resize(terminal: Terminal) -> None:
+    terminal.until(b"All is well")
+    terminal.resize(130, 30)
+    terminal.process.send_signal(signal.SIGWINCH)
+    assert b"MEMORY" in terminal.until(b"KEPT")

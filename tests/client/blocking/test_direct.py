@@ -1,0 +1,390 @@
+"""Tests of a blocking client that sends and receives in its caller's thread."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.client.results import ExactFound
+from dynamo_ray.client.transport import single_requests
+from dynamo_ray.client.transport.failover import HEDGE_S
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.messages.messages import Code, Failure, GetDone, PutDone, Refused
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.errors import (
+    BadRequestError,
+    ClosedError,
+    KeyTooLargeError,
+    OperationTimeoutError,
+    UnavailableError,
+)
+from dynamo_ray.native import module
+from dynamo_ray.wire.frames import pack
+from dynamo_ray.wire.handshake import Identity
+from dynamo_ray.wire.keys import client_credentials, client_token
+from dynamo_ray.wire.listener import Door, serve
+from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.peers import Hooks, Peer
+from tests.client.transport.test_single_requests import CHARTER, PUT_DONE, SECRET, Coordinator
+
+pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+
+
+class Setup:
+    """A blocking client of a fake coordinator, which runs in a thread of its own."""
+
+    def __init__(self, ping_s, encrypt=""):
+        self.coordinator = Coordinator()
+        self.loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
+        self._thread.start()
+        door = Door(Identity(CHARTER.cluster_id, b"c" * 8, bytes(14)), [SECRET])
+        handle, options = self.coordinator.handle, Options(encrypt=encrypt)
+        self.listener = self.run(serve("127.0.0.1", 0, handle, config=door, options=options))
+        self._options = Options(interval_s=ping_s, missed_pings=1000)
+        self.client = Client(self._open)
+        self.inner = self.client._inner_client()
+        self.requests = self.inner.direct.requests
+
+    async def _open(self):
+        peer = Peer(
+            ("127.0.0.1", self.listener.port),
+            client_credentials(client_token(SECRET)),
+            rng=random.Random(),
+            hooks=Hooks(on_down=lambda reason: session._on_down(reason)),
+            options=self._options,
+        )
+        session = Session([], None, {"c1": peer}, opens=lambda record: peer)
+        session._learn_charter(json.dumps(CHARTER.to_dict()))
+        assert await peer.wait_connected(5)
+        return AsyncClient(session)
+
+    def run(self, work):
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(20)
+
+    def reply(self, message=PUT_DONE):
+        one = self.coordinator
+        self.loop.call_soon_threadsafe(
+            one.connection.reply, one.call, message.KIND, to_fields(message)
+        )
+
+    def borrow(self):
+        """Make requests until the client has the connection, and forget them."""
+        self.coordinator.answer = lambda message: PUT_DONE
+        wait(lambda: self.client.put("before", b"") and self.has_loan)
+        self.coordinator.asked.clear()
+
+    @property
+    def has_loan(self):
+        return self.requests.sender is not None and self.requests.sender.has_loan
+
+    def close(self):
+        self.client.close(0)
+        self.run(self.listener.close())
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join(5)
+        self.loop.close()
+
+
+@pytest.fixture
+def setup(request):
+    made = Setup(ping_s=getattr(request, "param", 1000))
+    made.borrow()
+    yield made
+    made.close()
+
+
+def wait(condition):
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+def answer_with_key(message):
+    return PutDone([message.keys[0]])
+
+
+@contextmanager
+def blocked_loop(setup):
+    is_blocked, may_run, has_run = threading.Event(), threading.Event(), threading.Event()
+    setup.inner.background.soon(lambda: (is_blocked.set(), may_run.wait(20), has_run.set()))
+    assert is_blocked.wait(20)
+    try:
+        yield
+        assert not has_run.is_set(), "the call waited for the event loop"
+    finally:
+        may_run.set()
+
+
+def test_operations_need_no_event_loop(setup):
+    with blocked_loop(setup):
+        client, one = setup.client, setup.coordinator
+        assert client.put("clé", b"value", ttl_s=2).context == b"context"
+        assert client.with_options(w=3).delete("key", b"seen", strict=True).context == b"context"
+        one.answer = lambda message: GetDone([None], [b"seal"], True)
+        assert client.with_options(r=3, resolver=max).get("key", r=1).degraded
+        assert setup.requests.sender.latencies()[0] >= 3
+    put, delete, get = one.asked
+    assert (put.keys, put.values, put.ttls_ms) == (["clé".encode()], [b"value"], [2000])
+    assert (delete.values, delete.contexts) == ([None], [b"seen"])
+    assert (delete.options, get.options) == (RequestOptions(3, True), RequestOptions(1, False))
+    assert one.expires_ms[-1] / 1000 - time.monotonic() == pytest.approx(2.0, abs=1.5)
+
+
+@pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")
+def test_long_reply_needs_no_event_loop_unless_it_is_very_long(setup):
+    state = os.urandom(5 << 20)
+    setup.coordinator.answer = lambda asked: GetDone([state[: int(asked.keys[0])]], [b"s"], False)
+    with blocked_loop(setup):
+        for size in (100_000, 1_000_000, 10, 2 << 20, 10):
+            assert setup.client.get(str(size))._state == state[:size]
+    assert setup.client.get(str(len(state)))._state == state
+
+
+def test_exact_get_is_the_same_on_both_paths(setup):
+    one = setup.coordinator
+    one.answer = lambda message: ExactDone([0], [7], [b"value"], [1500])
+    found = [setup.client.exact.get("key")]
+    assert setup.has_loan
+    found += setup.client.exact.get_many(["key"]).values()
+    assert found == 2 * [ExactFound(b"value", 7, 1.5)]
+    assert one.asked[0] == one.asked[1]
+
+
+def test_refused_exact_get_is_retried_as_an_exact_get(setup):
+    replies = [Refused(Code.OVERLOADED, "busy"), ExactDone([0], [0], [None], [0])]
+    setup.coordinator.answer = lambda message: replies.pop(0)
+    assert not setup.client.exact.get("key").found
+    assert [type(one) for one in setup.coordinator.asked] == [ClientExact, ClientExact]
+
+
+def test_invalid_arguments_raise_the_usual_errors(setup):
+    with pytest.raises(TypeError, match=r"^Client\.get\(\) got an unexpected keyword argument 'w'"):
+        setup.client.get("key", w=2)
+    with pytest.raises(BadRequestError, match="w must be at least 1"):
+        setup.client.put("key", b"", w=0)
+    assert setup.coordinator.asked == []
+
+
+def test_failure_in_reply_raises_matching_error(setup):
+    setup.coordinator.answer = lambda message: PutDone([None], [Failure(0, Code.KEY_SIZE, 8, 9)])
+    with pytest.raises(KeyTooLargeError):
+        setup.client.put("key", b"value")
+    assert len(setup.coordinator.asked) == 1
+
+
+def test_refused_put_is_retried_with_same_id(setup):
+    replies = [Refused(Code.OVERLOADED, "busy"), PUT_DONE]
+    setup.coordinator.answer = lambda message: replies.pop(0)
+    assert setup.client.put("key", b"value").context == b"context"
+    first, second = setup.coordinator.asked
+    assert first.put_ids == second.put_ids
+
+
+def test_put_is_retried_at_once_after_connection_loss(setup, monkeypatch):
+    monkeypatch.setattr(single_requests, "HEDGE_S", 1000)
+    one = setup.coordinator
+
+    def lose(message):
+        one.answer = lambda message: PUT_DONE
+        one.connection.abort()
+
+    one.answer = lose
+    assert setup.client.put("key", b"value").context == b"context"
+    first, second = one.asked
+    assert first.put_ids == second.put_ids and second.options.again
+
+
+@pytest.mark.parametrize("call", ["put", "put_many"])
+def test_connection_that_closed_while_lent_gets_no_request(setup, call):
+    """Otherwise the outcome of the next put would be unknown, although it was never received."""
+    setup.run(setup.listener.close())
+    time.sleep(0.1)
+    assert setup.has_loan
+    with pytest.raises(Exception) as caught:
+        setup.client.put("key", b"") if call == "put" else setup.client.put_many({"key": b""})
+    error = caught.value if call == "put" else caught.value.failures["key"]
+    assert isinstance(error, UnavailableError)
+
+
+def test_late_reply_is_accepted_and_missing_reply_times_out(setup):
+    setup.coordinator.answer = lambda message: None
+    threading.Timer(3 * HEDGE_S, setup.reply).start()
+    assert setup.client.put("key", b"value").context == b"context"
+    assert len(setup.coordinator.asked) == 1
+    setup.borrow()
+    setup.coordinator.answer = lambda message: None
+    with pytest.raises(OperationTimeoutError) as caught:
+        setup.client.put("key", b"value", timeout_s=1.0)
+    assert caught.value.maybe_applied
+
+
+@pytest.mark.parametrize("cut", [1, 11, 12, 15])
+@pytest.mark.parametrize("is_reclaimed", [False, True])
+def test_reply_may_arrive_in_pieces(setup, cut, is_reclaimed):
+    one, sender = setup.coordinator, setup.requests.sender
+
+    def answer(message):
+        frame = pack((one.call, PUT_DONE.KIND, *to_fields(PUT_DONE)))
+        one.connection._transport.write(frame[:cut])
+        time.sleep(0.02)
+        if is_reclaimed:
+            setup.inner.background.soon(setup.requests.reclaim)
+            wait(lambda: not sender.has_loan)
+        one.connection._transport.write(frame[cut:])
+
+    one.answer = answer
+    assert setup.client.put("key", b"value").context == b"context"
+    assert len(one.asked) == 1
+
+
+def test_interrupted_put_is_not_retried_and_its_reply_is_discarded(setup):
+    one, main = setup.coordinator, threading.main_thread().ident
+
+    def interrupt(message):
+        time.sleep(0.05)
+        signal.pthread_kill(main, signal.SIGINT)
+
+    one.answer = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        setup.client.put("interrupted", b"value")
+    one.answer = answer_with_key
+    setup.reply(Refused(Code.OVERLOADED, "busy"))
+    for key in (b"first", b"second", b"third"):
+        assert setup.client.put(key, b"value").context == key
+        time.sleep(0.1)
+    assert [put.keys[0] for put in one.asked] == [b"interrupted", b"first", b"second", b"third"]
+
+
+def test_signal_handler_may_use_the_client_while_the_caller_waits(setup):
+    one, inner_results = setup.coordinator, []
+
+    def answer(message):
+        if message.keys == [b"outer"]:
+            one.outer = one.call
+            time.sleep(0.05)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+            return None
+        one.connection.reply(one.outer, PutDone.KIND, to_fields(PutDone([b"outer"])))
+        return answer_with_key(message)
+
+    one.answer = answer
+    before = signal.signal(
+        signal.SIGUSR1, lambda *_: inner_results.append(setup.client.put("inner", b"").context)
+    )
+    try:
+        assert setup.client.put("outer", b"").context == b"outer"
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert inner_results == [b"inner"] and len(one.asked) == 2
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_close_waits_for_an_operation_in_another_thread(setup, is_answered):
+    setup.coordinator.answer = lambda message: None
+    with ThreadPoolExecutor(1) as threads:
+        put = threads.submit(setup.client.put, "key", b"value")
+        wait(lambda: setup.coordinator.asked)
+        if is_answered:
+            threading.Timer(0.05, setup.reply).start()
+        setup.client.close(10 if is_answered else 0)
+        if is_answered:
+            assert put.result(20).context == b"context"
+        else:
+            with pytest.raises(ClosedError, match="may have been applied"):
+                put.result(20)
+
+
+NOTHING = GetDone([None], [b"seal"], False)
+UNKNOWN = PutDone([None], [Failure(0, Code.UNKNOWN, 2, 1)])
+CROWDED = PutDone([None], [Failure(0, Code.TOO_MANY_SIBLINGS, 2, 1)])
+
+
+@pytest.mark.parametrize("wait_s", [10, 0])
+@pytest.mark.parametrize("before", [[], [UNKNOWN]], ids=["first attempt", "retry"])
+def test_close_waits_for_all_attempts_of_an_update(setup, before, wait_s):
+    replies = iter([NOTHING, *before, None, CROWDED, PUT_DONE])  # a pause follows CROWDED
+    setup.coordinator.answer = lambda message: next(replies)
+    with ThreadPoolExecutor(2) as threads:
+        update = threads.submit(setup.client.update, "key", lambda _: b"value")
+        wait(lambda: len(setup.coordinator.asked) == 2 + len(before))
+        threads.submit(setup.client.close, wait_s)
+        wait(lambda: setup.inner.is_closed)
+        if wait_s:
+            setup.reply(UNKNOWN)
+            assert update.result(20).context == b"context"
+        else:
+            with pytest.raises(ClosedError, match="may have been applied"):
+                update.result(20)
+
+
+def test_update_writes_nothing_if_the_client_is_closed_after_its_read(setup):
+    setup.coordinator.answer = lambda message: NOTHING
+    with pytest.raises(ClosedError, match="connect again"):
+        setup.client.update("key", lambda _: setup.client.close() or b"value")
+    assert len(setup.coordinator.asked) == 1
+
+
+def test_call_from_the_background_thread_is_refused(setup):
+    async def call():
+        assert setup.has_loan
+        setup.client.put("key", b"")
+
+    with pytest.raises(RuntimeError, match="background thread"):
+        asyncio.run_coroutine_threadsafe(call(), setup.inner.background.loop).result(20)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_child_does_not_use_the_lent_connection(setup):
+    parents = setup.coordinator.connection
+    if (child := os.fork()) == 0:
+        signal.alarm(20)
+        try:
+            os._exit(setup.client.put("child", b"").context != b"context")
+        finally:
+            os._exit(2)
+    assert os.waitpid(child, 0)[1] == 0
+    assert setup.coordinator.connection is not parents
+    assert setup.client.put("parent", b"").context and setup.coordinator.connection is parents
+
+
+@pytest.mark.parametrize("setup", [0.002], indirect=True)
+@pytest.mark.parametrize("threads", [1, 4])
+def test_callers_get_their_own_replies_while_the_loop_keeps_reclaiming(setup, threads, monkeypatch):
+    monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
+    setup.coordinator.answer = lambda message: PutDone(list(message.keys))
+    keys = [b"%d" % number for number in range(1500)]
+    with ThreadPoolExecutor(threads) as pool:
+        contexts = list(pool.map(lambda key: setup.client.put(key, b"").context, keys))
+    assert contexts == keys
+    assert sorted(key for put in setup.coordinator.asked for key in put.keys) == sorted(keys)
+
+
+def test_closed_client_leaves_no_file_descriptor_open():
+    def cycle():
+        made = Setup(ping_s=1000)
+        made.borrow()
+        made.close()
+
+    cycle()
+    gc.collect()
+    before = len(os.listdir("/dev/fd"))
+    for _ in range(5):
+        cycle()
+    gc.collect()
+    assert len(os.listdir("/dev/fd")) < before + 5

@@ -1,0 +1,144 @@
+"""Tests of `exact.renew`, also against members of the previous release."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray import BadRequestError, BatchError, ConditionFailedError
+from dynamo_ray.core.exact.content import Content, ExactOperation, apply
+from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
+from dynamo_ray.core.messages import encoding
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.exact import ClientExact, End, Kind, Operate
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.server.member import reply_to
+from dynamo_ray.server.node import server
+from tests.support.loopback import Loopback, run
+
+SETTINGS = Settings(partitions=4)
+ID = (1).to_bytes(8, "big") + b"client.."
+OPERATE_FIELDS = 9  # in level 7
+
+
+def test_renewal_keeps_the_value_and_counts_the_lifetime_from_now(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            first = await exact.put("lock", b"mine", ttl_s=5)
+            await asyncio.sleep(4)
+            second = await exact.renew("lock", 5, if_version=first.version)
+            assert second.version > first.version
+            with pytest.raises(ConditionFailedError) as refused:
+                await exact.renew("lock", 100, if_version=first.version)
+            assert (refused.value.version, refused.value.value) == (second.version, b"mine")
+            await asyncio.sleep(5.05)  # within the margin for clock drift
+            found = await exact.get("lock")
+            assert (found.value, found.version) == (b"mine", second.version)
+            await asyncio.sleep(0.1)
+            for key in ("lock", "never written"):
+                with pytest.raises(ConditionFailedError, match="does not exist"):
+                    await exact.renew(key, 5)
+                assert not (await exact.get(key)).found
+
+    run(story())
+
+
+def test_renew_many_reports_each_key(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            put = await exact.put_many({"a": b"1", "b": b"2", "c": b"3"})
+            versions = {"a": put["a"].version, "b": put["b"].version + 1}
+            with pytest.raises(BatchError) as partly:
+                await exact.renew_many(["a", "b", "c", "d"], 7, if_versions=versions)
+            assert set(partly.value.failures) == {"b", "d"}
+            found = await exact.get_many(["a", "b", "c"])
+            assert [one.value for one in found.values()] == [b"1", b"2", b"3"]
+            assert [round(one.left_s or 0) for one in found.values()] == [7, 0, 7]
+            for ttl_s in (None, 0, -1, float("nan"), "5"):
+                with pytest.raises(BadRequestError, match="ttl_s"):
+                    await exact.renew("a", ttl_s)
+                with pytest.raises(BadRequestError, match="ttl_s"):
+                    await exact.renew_many(["a"], ttl_s)
+
+    run(story())
+
+
+def test_renewal_is_applied_once_and_makes_a_punctual_lifetime_a_lease() -> None:
+    renewal = ExactOperation(Kind.RENEW, None, None, 500, ID)
+    content, result = apply(Content(b"v", 3, 100, is_punctual=True), renewal)
+    assert content[:4] == (b"v", 4, 500, ID) and not content.is_punctual
+    assert result[:2] == (End.DONE, 4)
+    assert apply(content, renewal) == (content, result)
+
+
+@pytest.mark.parametrize(("value", "ttl_ms"), [(b"v", 5), (None, 0), (None, KEEP_TTL)])
+def test_coordinator_rejects_a_malformed_renewal(value, ttl_ms) -> None:
+    request = ClientExact([b"k"], [int(Kind.RENEW)], [value], [None], [ttl_ms], [ID])
+    with pytest.raises(BadMessageError, match="renew"):
+        from_fields(request.KIND, to_fields(request))
+
+
+def test_node_rejects_operations_of_a_later_level() -> None:
+    request = Operate([b"k"], [0], [99], [None], [None], [0], [ID])
+    assert len(to_fields(request)) == OPERATE_FIELDS
+    with pytest.raises(BadMessageError, match="feature level"):
+        from_fields(request.KIND, to_fields(replace(request, level=LATEST + 1)))
+
+
+def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(server, "FIRST_REVISION", Level.REDIS * REVISIONS)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put("lock", b"mine")
+            with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
+                await exact.renew("lock", 5)
+
+    run(story())
+
+
+def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, monkeypatch) -> None:
+    """An old node would run the renewal as a put of no value, which deletes the key."""
+    handle = server.NodeServer.on_message
+
+    def as_level_7(self, connection, call, kind, fields):
+        if kind == Operate.KIND and len(fields) > 2 + OPERATE_FIELDS:
+            refused = Refused(Code.BAD_REQUEST, "wrong number of fields")
+            return reply_to(connection, call, Refused.KIND, to_fields(refused))
+        if kind == Operate.KIND:
+            fields[4] = [Kind.PUT if one == Kind.RENEW else one for one in fields[4]]
+        return handle(self, connection, call, kind, fields)
+
+    monkeypatch.setattr(server.NodeServer, "on_message", as_level_7)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put("lock", b"mine")
+            with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
+                await exact.renew("lock", 5)
+            assert (await exact.get("lock")).value == b"mine"
+
+    run(story())
+
+
+def test_old_coordinator_fails_only_the_renewals(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            calls = [exact.renew("a", 5) if i % 2 else exact.add("a") for i in range(10)]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert sorted(results[::2]) == [1, 2, 3, 4, 5]
+            assert all("run `dynamo-ray upgrade`" in str(error) for error in results[1::2])
+
+    run(story())

@@ -1,0 +1,252 @@
+"""Tests that concurrent operations are sent in batches and that none waits beyond its timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from dynamo_ray.client.transport.batching import MAX_IN_FLIGHT, Batch, BatchOptions
+from dynamo_ray.core.messages.messages import Code, Refused
+
+
+class Line:
+    """A fake sender that records batches and lets the test answer them.
+
+    If `patient` is true, a timeout starts when the batch is sent and not when it is queued.
+    """
+
+    def __init__(self, timeout_s: float = 5.0, patient: bool = False) -> None:
+        self.sent: list[tuple[list[Any], float, Callable[[Any], None]]] = []  # rows, timeout, reply
+        self.room = True
+        self.held: list[Callable[[], None]] = []
+        self.waiting: list[Any] = []
+        self.answered_at = 0.0
+        self.patient = patient
+        self.batch = Batch(self, self.settle, BatchOptions(timeout_s))
+
+    is_used = False
+
+    def room_for(self, columns: Any, on_room: Callable[[], None]) -> tuple[int, int]:
+        if not self.room:
+            self.held.append(on_room)
+        return len(columns[0]) if self.room else 0, 1
+
+    def send(
+        self,
+        columns: Any,
+        options: BatchOptions,
+        since: float,
+        answer: Callable[[Any, bool], None],
+        awaits: Any,
+        weight: int,
+    ) -> None:
+        left_s = self.left_s(since, options.timeout_s)
+        rows = list(zip(*columns, strict=True))
+        self.sent.append((rows, left_s, lambda reply, is_last=True: answer(reply, is_last)))
+
+    def left_s(self, since: float, timeout_s: float) -> float:
+        return timeout_s if self.patient else since + timeout_s - now()
+
+    def ends_at(self, since: float, timeout_s: float) -> float:
+        return (max(self.answered_at, since) if self.patient else since) + timeout_s
+
+    def begin_burst(self) -> None:
+        pass
+
+    def end_burst(self) -> None:
+        pass
+
+    def hold(self, rows: Any) -> None:
+        self.waiting += rows
+
+    def release(self, rows: Any) -> None:
+        for row in rows:
+            self.waiting.remove(row)
+
+    def unsent(self, since: float) -> Refused:
+        return Refused(Code.OVERLOADED, "not sent")
+
+    def settle(self, reply: Any, futures: Any, is_last: bool) -> None:
+        for future in futures:
+            if not future.done() and (is_last or future is futures[0]):
+                future.set_result(reply)
+
+    async def fill(self) -> None:
+        """Send single operations until the maximum number of requests is in flight."""
+        for number in range(MAX_IN_FLIGHT):
+            self.batch.add((number,))
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+
+    def answer(self, reply: Any) -> None:
+        self.answered_at = now()
+        self.sent[0][2](reply)
+
+    @property
+    def sizes(self) -> list[int]:
+        return [len(rows) for rows, _, _ in self.sent]
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 10))
+
+
+def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
+    async def scenario() -> None:
+        line = Line()
+        line.batch.add((b"first",))
+        assert line.sizes == [1], "the first operation should be sent at once"
+        for number in range(9):
+            line.batch.add((number,))
+        assert line.sizes == [1]
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert line.sizes == [1, 9]
+
+    story(scenario)
+
+
+def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
+    async def scenario() -> None:
+        line = Line()
+        futures = []
+        for number in range(20):
+            futures.append(line.batch.add((number,)))
+            await asyncio.sleep(0.001)
+        assert line.sizes == [1] * MAX_IN_FLIGHT
+        line.sent[1][2]("answer")
+        await asyncio.sleep(0.001)
+        assert line.sizes == [1] * MAX_IN_FLIGHT + [20 - MAX_IN_FLIGHT]
+        assert [future.done() for future in futures] == [False, True] + [False] * 18
+
+    story(scenario)
+
+
+def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
+    async def scenario() -> None:
+        line = Line(timeout_s=10.0)
+        await line.fill()
+        assert all(left_s == pytest.approx(10.0, abs=1.0) for _, left_s, _ in line.sent)
+        line.batch.add(("waits",))
+        await asyncio.sleep(0.1)
+        line.batch.add(("waits less",))
+        await asyncio.sleep(0.2)
+        line.sent[0][2]("answer")
+        await asyncio.sleep(0.01)
+        rows, left_s, _ = line.sent[-1]
+        assert rows == [("waits",), ("waits less",)]
+        assert 7.0 < left_s < 9.71
+
+    story(scenario)
+
+
+def test_operation_close_to_timeout_is_sent_separately() -> None:
+    async def scenario() -> None:
+        line = Line(timeout_s=1.0)
+        await line.fill()
+        line.batch.add(("old",))
+        await asyncio.sleep(0.5)
+        line.batch.add(("fresh",))
+        for _, _, answer in line.sent[:2]:
+            answer("answer")
+        await asyncio.sleep(0.01)
+        old, fresh = line.sent[-2:]
+        assert (old[0], fresh[0]) == ([("old",)], [("fresh",)])
+        assert old[1] < 0.51 and fresh[1] > 0.9
+
+    story(scenario)
+
+
+@pytest.mark.parametrize("later", [False, True])
+def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
+
+    async def scenario() -> None:
+        line = Line(timeout_s=1.0 if later else 0.1)
+        await line.fill()
+        waiting = line.batch.add(("waits",))
+        if later:
+            await asyncio.sleep(0.9)
+            after = line.batch.add(("comes later",))
+        begun = asyncio.get_running_loop().time()
+        reply = await waiting
+        assert isinstance(reply, Refused) and reply.code == Code.OVERLOADED
+        assert asyncio.get_running_loop().time() - begun < 5.0
+        assert len(line.sent) == MAX_IN_FLIGHT
+        if later:
+            assert not after.done()
+            line.sent[0][2]("answer")
+            await asyncio.sleep(0.01)
+            assert line.sent[-1][0] == [("comes later",)]
+
+    story(scenario)
+
+
+def test_patient_operation_waits_while_others_are_answered() -> None:
+    """With the default timeout, an operation's time starts only when it is sent."""
+
+    async def scenario() -> None:
+        line = Line(timeout_s=0.2, patient=True)
+        await line.fill()
+        waiting = [line.batch.add((number,)) for number in range(3)]
+        for _ in range(4):
+            await asyncio.sleep(0.1)
+            line.answered_at = now()
+        assert not any(one.done() for one in waiting)
+        line.sent[0][2]("answer")
+        await asyncio.sleep(0.01)
+        rows, left_s, _ = line.sent[-1]
+        assert (rows, left_s) == ([(0,), (1,), (2,)], 0.2)
+
+    story(scenario)
+
+
+def test_operations_without_room_are_sent_later_in_order() -> None:
+    async def scenario() -> None:
+        line = Line()
+        line.room = False
+        futures = [line.batch.add((number,)) for number in range(5)]
+        await asyncio.sleep(0.01)
+        assert not line.sent and len(line.held) == 1
+        futures[0].cancel()  # a cancelled operation is not sent
+        line.room = True
+        line.held.pop()()
+        assert [rows for rows, _, _ in line.sent] == [[(1,), (2,), (3,), (4,)]]
+
+    story(scenario)
+
+
+def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
+    """A program that submits many operations can block the loop for longer than their timeout."""
+
+    async def scenario() -> None:
+        line = Line(timeout_s=0.1, patient=True)
+        await line.fill()
+        waiting = line.batch.add(("waits",))
+        await asyncio.sleep(0.01)
+        time.sleep(0.3)
+        asyncio.get_running_loop().call_later(0.1, line.answer, "answer")
+        await asyncio.sleep(0.2)
+        assert line.sent[-1][0] == [("waits",)] and not waiting.done()
+
+    story(scenario)
+
+
+def test_permanently_slow_event_loop_still_refuses_operation() -> None:
+    async def scenario() -> None:
+        line = Line(timeout_s=0.1)
+        await line.fill()
+        waiting = line.batch.add(("waits",))
+        while not waiting.done():
+            await asyncio.sleep(0)
+            time.sleep(0.08)
+        assert waiting.result().code == Code.OVERLOADED
+
+    story(scenario)

@@ -1,0 +1,108 @@
+"""Tests of a single request while the client's event loop is blocked."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from dynamo_ray.client.transport.channels import Channels
+from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
+from dynamo_ray.wire.errors import Failure
+from tests.client.test_many import story
+
+PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
+DONE = PutDone([b"context"])
+
+
+class Coordinator:
+    """A fake channel to a coordinator that replies when the test calls `answer`."""
+
+    connected = True
+
+    def __init__(self) -> None:
+        self.asked: list[Callable[[int, Sequence[Any]], None]] = []
+        self.listened = 0
+
+    def call(self, kind: int, fields: Any, on_reply: Any, on_failure: Any, timeout_s: float) -> int:
+        self.asked.append(on_reply)
+        asyncio.get_running_loop().call_later(timeout_s, on_failure, Failure.TIMED_OUT)
+        return 1
+
+    def answer(self, message: Any) -> None:
+        self.asked.pop(0)(message.KIND, list(to_fields(message)))
+
+    def listen(self) -> Callable[[], bool]:
+        self.listened += 1
+        return lambda: True
+
+    def remote_expiry(self, timeout_ms: int) -> int:
+        return timeout_ms
+
+
+class Coordinators:
+    """A fake pool with a single coordinator."""
+
+    def __init__(self, one: Any) -> None:
+        self.channels = Channels({"c1": one}, None, 0)
+        self.ordered = self.channels.ordered
+        self.slowest_round_trip_s = self.channels.slowest_round_trip_s
+        self.begun = self.ended = lambda: None
+        self.mark_failed = self.mark_silent = lambda *_: None
+
+
+def send_put(one: Coordinator, timeout_s: float) -> list[Any]:
+    replies: list[Any] = []
+    Request(Coordinators(one), PUT, timeout_s, replies.append)
+    return replies
+
+
+@pytest.mark.parametrize("holds", [1, 2])
+def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> None:
+    """The timeout expires while the program blocks the loop and cannot read the reply."""
+
+    async def scenario() -> None:
+        one = Coordinator()
+        replies = send_put(one, 0.1)
+        for _ in range(holds):
+            await asyncio.sleep(0.01)
+            time.sleep(0.5)
+        asyncio.get_running_loop().call_later(0.2, one.answer, DONE)
+        await asyncio.sleep(0.21)
+        assert replies == [DONE]
+
+    story(scenario)
+
+
+def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
+    async def scenario() -> None:
+        replies = send_put(Coordinator(), 0.1)
+        await asyncio.sleep(0.01)
+        time.sleep(0.5)
+        await asyncio.sleep(0.1)
+        assert not replies
+        while not replies:
+            await asyncio.sleep(0.01)
+        assert [reply.code for reply in replies] == [Code.UNKNOWN]
+
+    story(scenario)
+
+
+def test_request_refused_as_expired_is_resent_after_clock_update() -> None:
+    """The coordinator's time was read late, so all deadlines derived from it are too early."""
+
+    async def scenario() -> None:
+        one = Coordinator()
+        replies = send_put(one, 1.0)
+        one.answer(Refused(Code.EXPIRED, "late"))
+        assert one.listened == 1
+        await asyncio.sleep(0.1)
+        one.answer(DONE)
+        assert replies == [DONE]
+
+    story(scenario)

@@ -1,0 +1,97 @@
+"""Tests of a session whose cluster is upgraded, restarts on new ports, or does not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.transport import session as sessions
+from dynamo_ray.client.transport.session import Address, Session
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.wire.keys import peer_credentials
+from dynamo_ray.wire.options import Options
+from tests.support.loopback import Loopback
+from tests.support.loopback import run_for_real as run
+
+
+def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) -> None:
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            client = await cluster.connect()
+            session = client.session
+            charter = cluster.charter.to_dict()
+            charter["settings"]["times"]["of_tomorrow_s"] = 1.0
+            session.learn([session.view.to_rows(), json.dumps(charter)])
+            await client.put("key", b"value")
+            assert (await client.get("key")).value == b"value"
+            with pytest.raises(ValueError, match="of_tomorrow_s"):
+                _ = session.charter
+
+    run(story())
+
+
+def test_session_looks_up_cluster_restarted_on_new_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All members have new addresses. A failed lookup is repeated after a pause."""
+    monkeypatch.setattr(sessions, "FIND_S", 0.2)
+
+    async def story() -> None:
+        before, after = Loopback(tmp_path / "before"), Loopback(tmp_path / "after")
+        after.charter, after.secrets = before.charter, before.secrets
+        lookups: list[float] = []
+
+        async def find() -> list[Address]:
+            lookups.append(asyncio.get_running_loop().time())
+            if len(lookups) == 1:
+                raise OSError("nobody knows yet")
+            return after.addresses
+
+        async with before:
+            known = set(before.addresses)
+            session = Session(before.addresses, before.credentials, find=find)
+            await session.open(5)
+            client = AsyncClient(session)
+            await client.put("key", b"before")
+            assert not lookups
+        async with after:
+            assert not known & set(after.addresses)
+            deadline = asyncio.get_running_loop().time() + 10
+            while True:
+                try:
+                    await client.put("key", b"after")
+                    break
+                except DynamoError:
+                    assert asyncio.get_running_loop().time() < deadline
+                    await asyncio.sleep(0.05)
+            assert len(lookups) >= 2
+            assert min(b - a for a, b in pairwise(lookups)) >= 0.2
+            await client.close()
+
+    run(story())
+
+
+def test_cancelled_open_closes_a_connection_that_is_in_its_handshake() -> None:
+    async def story() -> None:
+        accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        silent = await asyncio.start_server(lambda *pair: accepted.put_nowait(pair), "127.0.0.1")
+        async with silent, asyncio.timeout(10):
+            seeds, patient = [silent.sockets[0].getsockname()], Options(connect_s=60)
+            session = Session(seeds, peer_credentials(bytes(32)), options=patient)
+            opening = asyncio.create_task(session.open(60))
+            reader, writer = await accepted.get()
+            with closing(writer):
+                await reader.readexactly(1)
+                await asyncio.sleep(0.05)  # let the client start to wait for an answer
+                opening.cancel()
+                await reader.read()
+                assert reader.at_eof()
+
+    run(story())

@@ -1,0 +1,529 @@
+"""Tests that single operations behave alike on a client's fast path (`Sender`) and slow path."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.transport import failover, single_requests
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.channels import Channels
+from dynamo_ray.client.transport.failover import HEDGE_S
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.single_requests import POLL_S
+from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Code,
+    Failure,
+    GetDone,
+    PutDone,
+    Refused,
+)
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError
+from dynamo_ray.native import module
+from dynamo_ray.server.coordinator import embedded_restarts
+from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
+from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.frames import HEADER_BYTES, pack
+from dynamo_ray.wire.handshake import Identity
+from dynamo_ray.wire.keys import client_credentials, client_token
+from dynamo_ray.wire.listener import Door, serve
+from dynamo_ray.wire.options import ignore
+from dynamo_ray.wire.peers import Hooks, Peer
+from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
+from tests.support.loopback import Loopback, until
+from tests.support.loopback import run_for_real as run
+
+lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
+SECRET = b"s" * 32
+CHARTER = Charter(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
+PUT_DONE = PutDone([b"context"])
+
+
+class Coordinator:
+    """A fake coordinator that replies with `answer(message)`, or not at all if that is None."""
+
+    def __init__(self) -> None:
+        self.asked: list[Any] = []
+        self.expires_ms: list[int] = []
+        self.connection: Any = None
+        self.call = 0
+        self.answer: Callable[[Any], Any] = lambda message: PUT_DONE
+
+    def handle(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
+        self.connection, self.call = connection, call
+        message = from_fields(kind, fields[1:])
+        self.expires_ms.append(fields[0])
+        self.asked.append(message)
+        reply = self.answer(message)
+        if reply is not None:
+            connection.reply(call, reply.KIND, to_fields(reply))
+
+
+@contextlib.asynccontextmanager
+async def connected(is_fast: bool) -> AsyncIterator[tuple[Coordinator, AsyncClient]]:
+    """Yield a fake coordinator and a client, which uses the fast path if `is_fast`."""
+    one = Coordinator()
+    identity = Identity(CHARTER.cluster_id, b"c" * 8, bytes(14))
+    listener = await serve("127.0.0.1", 0, one.handle, config=Door(identity, [SECRET]))
+    session: Session
+    peer = Peer(
+        ("127.0.0.1", listener.port),
+        client_credentials(client_token(SECRET)),
+        rng=random.Random(),
+        hooks=Hooks(on_down=lambda reason: session._on_down(reason)),
+    )
+    session = Session([], None, {"c1": peer}, opens=lambda record: peer)
+    session._learn_charter(json.dumps(CHARTER.to_dict()))
+    assert await peer.wait_connected(5)
+    client = AsyncClient(session)
+    if not is_fast:
+        client._shared.traffic.on_busy = ignore
+    await client.put("before", b"value")
+    assert (client._shared.single_requests.sender is not None) == is_fast
+    one.asked.clear()
+    try:
+        yield one, client
+    finally:
+        await client.close(0)
+        await listener.close()
+
+
+def one_connection(client: AsyncClient) -> Any:
+    (channel,) = client.session.channels.values()
+    return channel.connection
+
+
+def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 20))
+
+
+@lane
+@ways
+def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            assert (await client.put("clé", b"value")).context == b"context"
+            assert (await client.with_options(w=3, strict=True).put(b"key", b"")).context
+            one.answer = lambda message: GetDone([None], [b"seal"], True)
+            found = await client.get("key", r=1)
+            assert (await client.get("key")).degraded and found.degraded
+            puts, gets = one.asked[:2], one.asked[2:]
+            assert [(put.keys, put.values, put.options) for put in puts] == [
+                (["clé".encode()], [b"value"], RequestOptions(0, False)),
+                ([b"key"], [b""], RequestOptions(3, True)),
+            ]
+            assert puts[0].put_ids != puts[1].put_ids
+            assert gets == [ClientGet([b"key"], RequestOptions(1, False)), ClientGet([b"key"])]
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            replies = [Refused(Code.OVERLOADED, "busy"), Refused(Code.OVERLOADED, "busy"), PUT_DONE]
+            one.answer = lambda message: replies.pop(0)
+            assert (await client.put("key", b"value")).context == b"context"
+            assert len({put.put_ids[0] for put in one.asked}) == 1 and not replies
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: PutDone([None], [Failure(0, Code.KEY_SIZE, 8, 9)])
+            with pytest.raises(KeyTooLargeError):
+                await client.put("key", b"value")
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_put_is_retried_with_same_id_after_connection_loss(
+    is_fast: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry happens at once, without waiting for the periodic check for late replies."""
+    monkeypatch.setattr(single_requests, "POLL_S", 1000)
+
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+
+            def lose(message: Any) -> None:
+                one.answer = lambda message: PUT_DONE
+                one.connection.abort()
+
+            one.answer = lose
+            assert (await client.put("key", b"value")).context == b"context"
+            first, *again = one.asked
+            assert again and {put.put_ids[0] for put in again} == {first.put_ids[0]}
+            one.answer = lambda message: one.connection.abort()
+            with pytest.raises(OperationTimeoutError) as caught:
+                await client.put("key", b"value")
+            assert caught.value.maybe_applied
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: None
+            slow = asyncio.create_task(client.put("key", b"value"))
+            await asyncio.sleep(HEDGE_S + 4 * POLL_S)
+            assert not slow.done() and len(one.asked) == 1
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
+            assert (await slow).context == b"context"
+            with pytest.raises(OperationTimeoutError):
+                await client.put("key", b"value")
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_timeout_is_extended_while_replies_are_slow(
+    is_fast: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module_of in (single_requests, failover):
+        monkeypatch.setattr(module_of, "LATE_REPLY_S", 0.0)
+
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            client._shared.traffic._window._patience_s = 3 * client.timeout_s
+            one.answer = lambda message: None
+            put = asyncio.create_task(client.put("key", b"value"))
+            await asyncio.sleep(client.timeout_s + HEDGE_S + 4 * POLL_S)
+            assert len(one.asked) == 1
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
+            assert (await put).context == b"context"
+
+    story(scenario)
+
+
+@lane
+def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (one, client):
+            line, named = client._shared, client.with_options(timeout_s=3.0)
+            connection = one_connection(client)
+            vars(connection)["open_now"] = lambda: (connection._calls.last, 1000)
+            vars(line.traffic)["left_s"] = lambda since, timeout_s: 7.0
+            line.single_requests._on_busy(False)
+            one.expires_ms.clear()
+            await client.put("key", b"value")
+            await named.put("key", b"value")
+            assert one.expires_ms == [8000, 4000]
+
+    story(scenario)
+
+
+@lane
+def test_idle_fast_path_discards_its_latency_estimate() -> None:
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (_, client):
+            line = client._shared
+            line.traffic._window._patience_s = 1000.0
+            line.single_requests._on_busy(False)
+            assert line.single_requests.sender.extended_s > 2.0
+            await client.put("key", b"value")
+            await until(lambda: line.single_requests.sender is None)
+            await client.put("key", b"value")
+            assert line.single_requests.sender is not None
+
+    story(scenario)
+
+
+@lane
+def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fast path detects a lost reply late, which would leave no time for a retry."""
+    monkeypatch.setattr(single_requests, "MIN_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(single_requests, "POLL_S", 1000)
+
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (_, client):
+            sender, carried = client._shared.single_requests.sender, []
+            for timeout_s in (4.0, 6.0):
+                await client.with_options(timeout_s=timeout_s).put("key", b"value")
+                carried.append(sender.latencies()[0])
+            assert carried == [0, 1]
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_departing_coordinator_still_answers_pending_put(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            (channel,) = client.session.channels.values()
+            one.answer = lambda message: None
+            put = asyncio.create_task(client.put("key", b"value"))
+            await until(lambda: one.asked)
+            client.session.channels.follow(View())
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
+            assert (await put).context == b"context" and len(one.asked) == 1
+            await until(lambda: not channel.connected)
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: None
+            gone = asyncio.create_task(client.put("key", b"value"))
+            await asyncio.sleep(0.05)
+            gone.cancel()
+            one.answer = lambda message: PUT_DONE
+            assert (await client.put("key", b"value")).context == b"context"
+
+    story(scenario)
+
+
+@lane
+def test_concurrent_puts_after_first_share_one_request() -> None:
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (one, client):
+            one.answer = lambda message: PutDone([b"context"] * len(message.keys))
+            for _ in range(20):
+                await asyncio.gather(*(client.put(b"%d" % i, b"value") for i in range(50)))
+            sizes = [len(message.keys) for message in one.asked]
+            assert sizes == [1, 49] * 20
+
+    story(scenario)
+
+
+@lane
+@ways
+def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: PutDone([b"context"] * len(message.keys))
+
+            async def keep_putting(key: bytes) -> None:
+                for _ in range(5):
+                    await client.put(key, b"value")
+
+            callers = [keep_putting(b"%d" % i) for i in range(10)]
+            await asyncio.gather(client.put(b"first", b"value"), *callers)
+            assert [len(message.keys) for message in one.asked] == [1] + [10] * 5
+            assert (client._shared.single_requests.sender is not None) == is_fast
+
+    story(scenario)
+
+
+@lane
+def test_client_of_other_event_loop_is_refused() -> None:
+    async def scenario() -> None:
+        async with connected(is_fast=True) as (one, client):
+
+            async def strange() -> None:
+                await client.put("key", b"value")
+
+            with pytest.raises(Exception, match="another event loop"):
+                await asyncio.to_thread(asyncio.run, strange())
+            assert not one.asked
+
+    story(scenario)
+
+
+class FakeConnection:
+    """A fake connection that records the last frame sent by the fast path."""
+
+    def __init__(self) -> None:
+        self.frame = b""
+
+    def open_now(self) -> tuple[int, int]:
+        return 7, 1000
+
+    def send_now(self, frame: bytes, call: int) -> None:
+        self.frame = frame
+        assert call == 9
+
+
+@lane
+def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
+    """Truncated and corrupted replies are either skipped or decoded as Python decodes them."""
+
+    async def scenario() -> None:
+        rng, line, odd = random.Random(3), FakeConnection(), []
+        loop, compiled = asyncio.get_running_loop(), module()
+        on_odd = lambda: odd.append(sender.detach())  # noqa: E731
+        sender = compiled.Sender(line, loop, time.monotonic, ignore, on_odd)
+        sender.default_s, sender.extended_s, sender.is_open = 2.0, 3.0, True
+        good = 0
+        for _ in range(20_000):
+            timeout_s = rng.choice((2.0, 1.0))
+            request = RequestOptions(rng.choice((0, 3, 200)), rng.random() < 0.5)
+            options = BatchOptions(timeout_s, request)
+            key, is_put = rng.randbytes(rng.choice((1, 16, 300))), rng.random() < 0.5
+            value, context = rng.choice((b"", b"value", None)), rng.choice((b"", b"c", None))
+            row: Any = (key, value, context, b"i" * 16, rng.choice((0, 70_000)))
+            message: Any = ClientGet((key,), request)
+            reply: Any = GetDone([rng.choice((None, b"state"))], [b"seal"], rng.random() < 0.5)
+            if is_put:
+                columns = tuple((item,) for item in row)
+                message, reply = ClientPut(*columns, request), PutDone([b"context"])
+            future = sender.submit(row if is_put else (key,), options)
+            assert line.frame == pack(
+                (9, message.KIND, 4000 if timeout_s == 2.0 else 2000, *to_fields(message))
+            )
+            payload = bytearray(pack((9, reply.KIND, *to_fields(reply)))[HEADER_BYTES:])
+            if rng.random() < 0.2:
+                del payload[rng.randint(0, len(payload)) :]
+            for _ in range(rng.choice((0, 0, 1, 3)) if payload else 0):
+                payload[rng.randrange(len(payload))] = rng.randrange(256)
+            if sender.take(payload):
+                good += 1
+                call, kind, *fields = msgpack.unpackb(payload)
+                read = from_fields(kind, fields)
+                assert (call, kind, list(read.failures)) == (9, reply.KIND, [])
+                wanted = (
+                    read.contexts[0] if is_put else (read.states[0], read.seals[0], read.degraded)
+                )
+                assert future.result() == wanted
+            else:
+                assert not future.done()
+                sender.end(line)
+                assert sender.detach() or odd.pop()
+        assert 5000 < good < 15_000
+
+    story(scenario)
+
+
+@lane
+def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+            client = AsyncClient(Session([], None, {"here": channel}))
+            await client.session.open(5.0)
+            await client.put("key", b"first")
+            sender = client._shared.single_requests.sender
+            written = await client.put("key", b"second")
+            with pytest.raises(KeyTooLargeError):
+                await client.put(b"k" * 5000, b"value")
+            found = await client.get("key")
+            assert (found.value, found.context) == (b"second", written.context)
+            assert sender.latencies()[0] == 2, "expected one put and one get on the fast path"
+            fairness = channel._server.coordinator._fairness
+            assert not fairness.is_shared(channel.connection, time.monotonic()), "not one client"
+            await client.close()
+
+    run(scenario())
+
+
+@lane
+def test_embedded_coordinator_reconnects_after_cluster_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(embedded_restarts, "POLL_S", 0.05)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:
+
+            async def here() -> EmbeddedChannel:
+                return await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+
+            is_back = asyncio.Event()
+
+            async def found() -> EmbeddedChannel:
+                await is_back.wait()
+                return await here()
+
+            place = EmbeddedCoordinator(await here(), found)
+            client = AsyncClient(Session([], None, {"here": place}))
+            await client.session.open(5.0)
+            await client.put("key", b"value")
+            before = place.connection
+            assert client._shared.single_requests.sender is before.interceptor
+            await cluster.stop_all()
+            await until(lambda: place._looking)
+            await start_at_new_ports(cluster, place._server.view)
+            is_back.set()
+            await until(lambda: place.connection is not before)
+            assert (await client.get("key")).value == b"value"
+            assert place.connection._server.requests == 1
+            await client.close()
+
+    run(scenario())
+
+
+class FakeChannel:
+    """A fake channel to a coordinator."""
+
+    def __init__(self, connected: bool) -> None:
+        self.connected = connected
+
+
+def test_connected_coordinators_take_turns_as_first_choice() -> None:
+    ways: Any = {name: FakeChannel(name != "c3") for name in ("c1", "c2", "c3")}
+    channels = Channels(ways, None, 0)
+    firsts = []
+    for _ in range(4):
+        firsts.append(channels.first())
+        assert channels.ordered()[0] is firsts[-1], "the slow path should choose the same one"
+    assert firsts == [ways["c2"], ways["c1"]] * 2
+    channels.deprioritize(ways["c1"], lambda: False)
+    assert channels.first() is None, "the slow path should check the coordinators' health"
+
+
+@lane
+def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
+
+    def fail() -> None:
+        raise MemoryError
+
+    future = SimpleNamespace(done=fail)
+    connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
+    loop = SimpleNamespace(create_future=lambda: future)
+    sender = module().Sender(connection, loop, time.monotonic, ignore, ignore)
+    sender.is_open = True
+    assert sender.submit((b"key", b"value", None, bytes(16), 0), BatchOptions(1.0)) is future
+    with pytest.raises(MemoryError):
+        sender.take(pack((2, PUT_DONE.KIND, *to_fields(PUT_DONE)))[HEADER_BYTES:])
+    assert sender.detach()[3] is future
+
+
+@lane
+@pytest.mark.parametrize("later", RequestOptions._field_defaults)
+def test_unknown_request_option_bypasses_fast_path(later: str) -> None:
+    """The C code skips options that it does not know, so adding one needs no change there."""
+    connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
+    loop = SimpleNamespace(create_future=SimpleNamespace)
+    sender = module().Sender(connection, loop, time.monotonic, ignore, ignore)
+    sender.is_open = True
+    options = RequestOptions(0, False)
+    assert sender.submit((b"key",), BatchOptions(1.0, options._replace(**{later: 1}))) is None
+    assert sender.submit((b"key",), BatchOptions(1.0, options)) is not None

@@ -1,0 +1,131 @@
+"""Tests of node changes and ring commits: the transfers they request and the input they refuse."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from dynamo_ray.actors import fleet, pool
+from dynamo_ray.cluster import node_changes as changing
+from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
+from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.plan import plan_rebalance
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.slots import Placement, placed
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import UnsafeChangeError, WrongTypeError
+
+MEMBERS = tuple(Member(bytes([i]) * 8, f"n{i}") for i in range(1, 6))
+CHARTER = Charter(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
+
+
+def unbalanced() -> Placement:
+    """Return a placement in which a node has joined but no transfers to it were requested yet."""
+    new = MemberRecord(b"i" * 16, 1, b"\x06" * 8, NODE_ROLE, "n6", "127.0.0.1", 7300)
+    return placed(CHARTER, View().with_records([new]))
+
+
+@pytest.fixture
+def sent_views(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    views: list[Any] = []
+    monkeypatch.setattr(fleet, "publish", lambda name, view: views.append(view))
+    monkeypatch.setattr(pool, "reconcile", lambda name: None)
+    return views
+
+
+def mock_observation(
+    patch: pytest.MonkeyPatch, placement: Placement, down: tuple[str, ...] = ()
+) -> None:
+    names = [member.name for member in placement.ring.members]
+    states = {name: {"state": "down" if name in down else "up"} for name in names}
+    patch.setattr(changing, "observe", lambda name: (placement, Transfers(0, 0, 0, {}), states))
+
+
+def test_ring_commit_creates_transfer_requests_for_balance(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
+) -> None:
+    placement = unbalanced()
+    due = plan_rebalance(placement.ring)
+    assert due.moves
+    mock_observation(monkeypatch, placement)
+    assert commit("carts") == len(due.moves)
+    after = placed(CHARTER, sent_views[0])
+    assert {
+        slot: transfer_request.receiver for slot, transfer_request in after.under_way.items()
+    } == due.receivers
+    mock_observation(monkeypatch, after)
+    assert commit("carts") == 0, "no new moves are planned while transfers are running"
+
+
+def test_node_replacement_publishes_view_to_members(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
+) -> None:
+    """replace_node sends the new view to the members, so that an immediate status is current."""
+    placement = unbalanced()
+    mock_observation(monkeypatch, placement)
+    new = NodeSite(Member(b"\x07" * 8, "n7"), "")
+    monkeypatch.setattr(changing, "site_for", lambda *given, **more: new)
+    monkeypatch.setattr(fleet, "join", lambda *given: None)
+    monkeypatch.setattr(fleet, "end", lambda *given: None)
+    monkeypatch.setattr(changing, "doubted", lambda *given: 0)
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    assert cluster.replace_node("n1", force=True) == "n7"
+    assert sent_views[-1] == placement.view
+
+
+def test_node_removal_publishes_the_view_with_the_end(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
+) -> None:
+    """The leaving node may be cut off, and be the only member that knows its slots' new owners."""
+    other = MemberRecord(b"i" * 16, 1, MEMBERS[0].node, NODE_ROLE, "n1", "127.0.0.1", 7301)
+    placement = unbalanced().learn(View().with_records([other]))
+    mock_observation(monkeypatch, placement)
+    monkeypatch.setattr(NodeChanges, "drain_node", lambda *given, **more: None)
+    monkeypatch.setattr(fleet, "end", lambda *given: None)
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    cluster.remove_node("n6")
+    assert sent_views == [placement.learn(View(ends={b"\x06" * 8: b""})).view]
+
+
+CALLS: list[Callable[..., Any]] = [
+    lambda cluster, **given: cluster.add_node(**given),
+    lambda cluster, **given: cluster.drain_node("n1", **given),
+    lambda cluster, **given: cluster.remove_node("n1", **given),
+    lambda cluster, **given: cluster.replace_node("n1", **given),
+    lambda cluster, **given: cluster.rebalance(**given),
+]
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(
+    ("given", "words"),
+    [
+        ({"force": "no"}, "force must be True or False, not 'no'"),
+        ({"timeout_s": "5"}, "timeout_s must be a number of seconds, not str"),
+        ({"moved": 5}, "moved must be a function"),
+    ],
+    ids=str,
+)
+def test_node_change_refuses_options_of_wrong_type(
+    call: Callable[..., Any], given: dict[str, Any], words: str
+) -> None:
+    """Options are validated first: there is no Ray here, so any later step would fail."""
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    with pytest.raises(WrongTypeError, match=words):
+        call(cluster, **given)
+
+
+def test_ring_commit_with_too_few_live_replicas_needs_force(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
+) -> None:
+    mock_observation(monkeypatch, unbalanced(), down=("n1", "n2", "n3"))
+    with pytest.raises(UnsafeChangeError):
+        commit("carts")
+    assert sent_views == []
+    assert commit("carts", forced=True) > 0 and len(sent_views) == 1

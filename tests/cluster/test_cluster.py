@@ -1,0 +1,189 @@
+"""Tests of the arguments that `start` accepts, and of those it refuses before starting anything."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import dynamo_ray
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.cluster import lifecycle
+from dynamo_ray.cluster.directory import StartArguments
+from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.profiles.files import load_stopped
+
+
+@pytest.fixture(autouse=True)
+def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+@pytest.mark.parametrize(
+    "wrong, words",
+    [
+        ({"data_dir": 5}, "data_dir is 5, which is int; give the path"),
+        ({"data_dir": b"/tmp"}, "give the path"),
+        ({"host": 5}, "host is 5, which is int; give an address"),
+        ({"ray_address": 6379}, "ray_address is 6379, which is int; give an address"),
+        ({"exist_ok": "no"}, "exist_ok must be True or False, not 'no'"),
+        ({"exist_ok": pd.NA}, "exist_ok must be True or False, not <NA>"),
+        ({"exist_ok": pd.Series([1, 2])}, "exist_ok must be True or False, not 0 1 1 2"),
+    ],
+    ids=str,
+)
+def test_start_option_of_wrong_type_is_refused(
+    at_home: Path, wrong: dict[str, Any], words: str
+) -> None:
+    with pytest.raises(dynamo_ray.WrongTypeError, match=words):
+        dynamo_ray.start("carts", **wrong)
+    assert not at_home.exists()
+
+
+@pytest.mark.parametrize("group, known", [("limits", "key_bytes"), ("times", "timeout_s")])
+@pytest.mark.parametrize("name", ["x", 3])
+def test_unknown_setting_error_lists_valid_names(
+    at_home: Path, group: str, known: str, name: object
+) -> None:
+    with pytest.raises(
+        dynamo_ray.SettingsError, match=f"{group} has no setting {name!r}; use one of .*{known}"
+    ):
+        dynamo_ray.start("carts", **{group: {name: 1}})
+    assert not at_home.exists()
+
+
+def started_with(
+    monkeypatch: pytest.MonkeyPatch, **given: Any
+) -> tuple[StartArguments, Sequence[str]]:
+    """Call a mocked `start`; return the parsed arguments and the coordinator names."""
+    handed: list[Any] = []
+    monkeypatch.setattr(lifecycle, "_start", lambda *args: handed.extend(args))
+    dynamo_ray.start("carts", **given)
+    return handed[1], handed[2]
+
+
+def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    """NumPy and pandas values become plain ones, because the charter is stored as JSON."""
+    arguments, pool = started_with(
+        monkeypatch,
+        nodes=np.int64(4),
+        n=2.0,
+        r=np.float64(1),
+        zones=pd.Series(["a", "b"]),
+        weights=np.array([1, 2, 1, 0.5]),
+        coordinators=np.int8(3),
+        limits=pd.Series({"value_bytes": 2e6}),
+        times={"grace_s": np.int64(864_000), "timeout_s": Decimal("1.5")},
+    )
+    charter = arguments.charter("carts")
+    assert charter_from(json.loads(json.dumps(charter.to_dict()))) == charter
+    has = charter.settings
+    assert (len(charter.members), has.n, has.r, has.w) == (4, 2, 1, 2)
+    assert (has.limits.value_bytes, type(has.limits.value_bytes)) == (2_000_000, int)
+    assert (has.times.grace_s, has.times.timeout_s) == (864_000, 1.5)
+    assert [(m.zone, m.weight) for m in charter.members] == [
+        ("a", 1),
+        ("b", 2),
+        ("a", 1),
+        ("b", 0.5),
+    ]
+    assert len(pool) == 3
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"nodes": 2.5},
+        {"nodes": 10**400},
+        {"nodes": np.array([3, 4])},
+        {"n": np.timedelta64(3, "s")},
+        {"limits": {"value_bytes": 0.5}},
+        {"limits": {"value_bytes": float("nan")}},
+        {"limits": pd.DataFrame({"value_bytes": [1]})},
+        {"times": {"grace_s": pd.NA}},
+        {"zones": pd.DataFrame({"zone": ["a"]})},
+        {"weights": [1, "2"]},
+        {"coordinators": pd.Series([1, 2])},
+        {"durability": np.array(["synced"])},
+        {"nodes_per_machine": np.array([2])},
+        {"node_memory": pd.Series(["2GB"])},
+        {"encrypt": np.array(["secret"])},
+        {"host": pd.Series(["127.0.0.1", "127.0.0.2"])},
+    ],
+    ids=lambda one: next(iter(one)),
+)
+def test_invalid_start_value_is_refused_in_one_line(at_home: Path, wrong: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=f"^{next(iter(wrong))}.* is .*; give ") as refused:
+        dynamo_ray.start("carts", **wrong)
+    assert type(refused.value) in (dynamo_ray.SettingsError, dynamo_ray.WrongTypeError)
+    assert "\n" not in str(refused.value) and not at_home.exists()
+
+
+@pytest.mark.parametrize(
+    ("given", "copies"),
+    [({"nodes": 1}, (1, 1, 1)), ({"nodes": 2}, (2, 2, 2)), ({"nodes": 3}, (3, 2, 2))]
+    + [({"n": 1}, (1, 1, 1)), ({}, (3, 2, 2)), ({"nodes": 2, "r": 1}, (2, 1, 2))],
+)
+def test_default_replicas_and_quorums_fit_node_count(
+    monkeypatch: pytest.MonkeyPatch, given: dict[str, Any], copies: tuple[int, int, int]
+) -> None:
+    """The defaults of N, R and W shrink to fit a small number of nodes."""
+    arguments, _ = started_with(monkeypatch, **given)
+    has = arguments.charter("carts").settings
+    assert (has.n, has.r, has.w) == copies
+
+
+def test_more_nodes_than_partition_replicas_are_refused() -> None:
+    """A huge node count is refused before it can exhaust memory."""
+    with pytest.raises(
+        dynamo_ray.SettingsError, match="nodes is 1,000,000,000, but there are only"
+    ):
+        StartArguments({}, 10**9, (), ()).charter("carts")
+
+
+def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaving a `with start(…)` block does not stop a cluster again that was already stopped."""
+    ended: list[Any] = []
+    here = ["carts", "cups"]
+    monkeypatch.setattr(fleet, "member_names", lambda name, role: [])
+    monkeypatch.setattr(fleet, "clusters", lambda: here)
+    monkeypatch.setattr(fleet, "stop", ended.append)
+    monkeypatch.setattr(fleet, "detach_ray", lambda: ended.append("Ray"))
+    for name, others in (("carts", ["cups"]), ("cups", [])):
+        with lifecycle.Cluster(StartArguments({}, None, (), ()).charter(name), [], "") as cluster:
+            cluster._owns_ray = True
+            here[:] = others
+            cluster.stop()
+    assert ended == [[], [], "Ray"], "Ray must stop with its last cluster"
+
+
+@pytest.mark.parametrize("left", [[], ["n1"]])
+def test_interrupted_start_is_recorded_while_its_nodes_run(
+    monkeypatch: pytest.MonkeyPatch, left: list[str]
+) -> None:
+    """If an interrupted start leaves nodes running, it is recorded so that `stop` can find them."""
+    running: list[str] = []
+
+    def launch(*_: Any) -> None:
+        known = load_stopped("carts")
+        assert known is not None and known.is_unfinished and known.ray_address == "127.0.0.1:6379"
+        running[:] = left
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
+    monkeypatch.setattr(fleet, "ray_address", lambda: "127.0.0.1:6379")
+    monkeypatch.setattr(fleet, "member_names", lambda name, role: running)
+    monkeypatch.setattr(lifecycle, "_machines", lambda host: [])
+    monkeypatch.setattr(lifecycle, "_launch", launch)
+    with pytest.raises(KeyboardInterrupt):
+        dynamo_ray.start("carts")
+    known = load_stopped("carts")
+    assert (known is not None and known.is_unfinished) if left else known is None

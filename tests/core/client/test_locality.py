@@ -1,0 +1,103 @@
+"""Tests of a client's choice of coordinators, and of its table for routing by key."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.core.client.key_routing import routing_table
+from dynamo_ray.core.client.locality import AVOID_S, BUSY_RATE, KEEP_S, Locality, are_spread
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Member, claim
+from tests.core.membership.test_pool import record
+
+
+def coordinators(count, zones=3):
+    return [
+        replace(record(f"c{i}"), host=f"h{i}", zone=f"z{i % zones}", machine=f"m{i}")
+        for i in range(count)
+    ]
+
+
+def client_of(records, host="elsewhere", seed=0):
+    client = Locality(b"%d" % seed)
+    client.on_view(View().with_records(records))
+    client.on_connected("", host)
+    return client
+
+
+def test_clients_spread_evenly_over_the_coordinators():
+    records, used = coordinators(30), Counter()
+    for seed in range(1500):
+        near, far, extra = client_of(records, seed=seed).choose(0)
+        assert (len(near), len(far), extra) == (2, 2, [])
+        used.update(near + far)
+    assert len(used) == 30 and max(used.values()) < 1.2 * 1500 * 4 / 30
+
+
+def test_client_measures_every_zone_and_keeps_the_nearest():
+    client = client_of(coordinators(10, zones=10))
+    for now in range(6):
+        near, far, _ = client.choose(now)
+        for name in near + far:
+            client.on_round_trip(name, 0.001 if name == "c7" else 0.04, now)
+    assert client.zone == "z7"
+
+
+def test_own_address_outranks_round_trips():
+    client = client_of(coordinators(6), "h1")
+    client.on_round_trip("c0", 0.0001, 0)
+    client.on_round_trip("c1", 0.01, 0)
+    assert sorted(client.choose(0).near) == ["c1", "c4"]
+
+
+@pytest.mark.parametrize("zones", [1, 3, 10])
+def test_every_coordinator_is_tried_in_an_outage_and_the_first_choice_returns(zones):
+    client, tried = client_of(coordinators(30, zones), "h0"), set()
+    first = client.choose(0)
+    for now in range(20):
+        near, far, _ = client.choose(now)
+        assert len(near + far) == 4
+        tried.update(near + far)
+        for name in near + far:
+            client.on_unreachable(name, now)
+    assert len(tried) == 30
+    assert client.choose(20 + AVOID_S) == first
+
+
+def test_client_is_busy_by_its_rate_and_not_by_its_total():
+    client = client_of(coordinators(30), "h0")
+    client.choose(0)
+    assert not any(client.on_operations(BUSY_RATE * 4, now) for now in range(1000))
+    assert client.on_operations(BUSY_RATE * 10, 2000)
+    assert len(client.choose(2000).extra) == 10
+    assert client.choose(2000 + KEEP_S).extra == []
+
+
+def test_slow_ping_is_forgotten():
+    client = client_of(coordinators(3))
+    client.on_round_trip("c0", 0.1, 0)
+    client.on_round_trip("c0", 0.001, 1)
+    assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
+
+
+def test_pool_is_not_spread_on_one_machine_or_with_an_earlier_release():
+    records = coordinators(3)
+    assert are_spread(records)
+    assert not are_spread([*records, record("c9")])
+    assert not are_spread([replace(one, machine="m0") for one in records])
+
+
+@pytest.mark.parametrize(("nodes_each", "coordinators_each"), [(1, 1), (2, 2), (1, 3), (4, 2)])
+def test_table_divides_the_partitions_among_the_owners_coordinators(nodes_each, coordinators_each):
+    count = 4 * nodes_each
+    ring = claim([Member(b"%08d" % i, f"n{i}", "", 1, f"m{i % 4}") for i in range(count)], 384)
+    machines = {f"c{i}": f"m{i % 4}" for i in range(4 * coordinators_each)}
+    table = routing_table(ring, [replace(record(c), machine=m) for c, m in machines.items()])
+    assert all(machines[c] == ring.places[ring.owners(p)[0]][1] for p, c in enumerate(table))
+    assert max(Counter(table).values()) < 1.1 * 384 / len(machines)
+
+
+def test_partitions_without_a_coordinator_beside_an_owner_go_to_all():
+    ring = claim([Member(b"%08d" % i, f"n{i}", "", 1, f"other{i}") for i in range(3)])
+    assert set(routing_table(ring, coordinators(5))) == {f"c{i}" for i in range(5)}

@@ -1,0 +1,853 @@
+"""Tests of the coordinator state machine: each request is answered once and then cleaned up."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
+from dynamo_ray.core.coordination.rerouting import TRIES
+from dynamo_ray.core.coordination.speculation import (
+    BUDGET_RATIO,
+    BURST,
+    DEFAULT_P99_S,
+    MAX_KEYS,
+    MIN_REPLY_S,
+    MIN_WAIT_S,
+)
+from dynamo_ray.core.membership.ring import Ring, claim, partition_of
+from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    Code,
+    Fetch,
+    Fetched,
+    GetDone,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    PutDone,
+    Refused,
+)
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.settings import Limits, Times
+from dynamo_ray.core.versions.version import clock_of
+from tests.core.coordination.test_requests import KEYS, ROUTING, keys_of_different_routes, put_of
+from tests.core.histories import dot, state, version
+
+WALL = 1_000
+HELD = state(version(dot("a", 1), b"v")._replace(wall_ms=0))  # too old for a delayed repair
+MINTED = Minted([HELD], [clock_of(HELD)])
+OWNERS = ROUTING.ring.owners(partition_of(b"k", 16))
+GET = ClientGet([b"k"])
+STRICT = RequestOptions(0, True)
+
+
+def never_heard(node: bytes) -> float:
+    return 1e9
+
+
+def coordinator(**settings: Any) -> Coordinator:
+    return Coordinator(replace(ROUTING, settings=replace(ROUTING.settings, **settings)))
+
+
+def ask(
+    at: Coordinator,
+    message: Any,
+    now: float = 0.0,
+    to: str = "client",
+    timeout_s: float = 1.0,
+) -> list[Any]:
+    return at.on_request(to, message, now + timeout_s, now, WALL)
+
+
+def reply(at: Coordinator, call: ToNode, message: Any, now: float = 0.1) -> list[Any]:
+    return at.on_reply(call.call, message, now, WALL)
+
+
+def to_client(out: list[Any]) -> list[Any]:
+    return [effect.message for effect in out if isinstance(effect, ToClient)]
+
+
+def test_put_is_answered_once_a_quorum_has_stored_it() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert mint.node == OWNERS[0] and isinstance(mint.message, Mint)
+    second, third = reply(at, mint, MINTED)
+    assert [second.node, third.node] == list(OWNERS[1:])
+    (done,) = to_client(reply(at, third, Merged()))
+    assert done == PutDone([KEYS.seal(b"k", clock_of(HELD))])
+    assert at.in_flight == 1
+    assert reply(at, second, Merged()) == []
+    assert at.in_flight == 0
+
+
+def test_get_is_answered_at_quorum_and_then_repairs_stale_owner() -> None:
+    at = coordinator()
+    first, second, third = ask(at, GET)
+    assert isinstance(first.message, Fetch)
+    reply(at, first, Fetched([None]))
+    (done,) = to_client(reply(at, second, Fetched([HELD])))
+    assert isinstance(done, GetDone) and done.states == [HELD]
+    (repair,) = reply(at, third, Fetched([HELD]))
+    assert repair.node == OWNERS[0] and isinstance(repair.message, Merge)
+    assert at.in_flight == 0
+    assert reply(at, repair, Merged()) == [] and at.late_replies == 1
+
+
+def test_put_of_keys_with_different_owners_gets_one_joint_reply() -> None:
+    at = coordinator()
+    x, y = keys_of_different_routes(2)
+    calls = ask(at, put_of(keys=[x, y], w=1))
+    assert len({call.call for call in calls}) == 2 and at.in_flight == 2
+    assert to_client(reply(at, calls[0], MINTED)) == []
+    (done,) = to_client(reply(at, calls[1], MINTED))
+    assert [context is not None for context in done.contexts] == [True, True]
+
+
+def test_invalid_key_of_a_batch_fails_alone() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"", b"k"], w=1))
+    (done,) = to_client(reply(at, mint, MINTED))
+    assert [f.code for f in done.failures] == [Code.KEY_SIZE]
+    assert done.contexts[0] is None and done.contexts[1] is not None
+
+
+def test_request_without_valid_keys_is_answered_at_once() -> None:
+    (done,) = to_client(ask(coordinator(), put_of(keys=[b""])))
+    assert [f.code for f in done.failures] == [Code.KEY_SIZE]
+    assert to_client(ask(coordinator(), ClientGet([]))) == [GetDone([], [])]
+
+
+def test_request_over_limits_is_refused_at_once() -> None:
+    at = coordinator(limits=Limits(in_flight=1, batch_keys=2))
+    assert to_client(ask(at, put_of(keys=[b"k"] * 3)))[0].code == Code.BAD_REQUEST
+    assert to_client(ask(at, GET)) == []
+    assert to_client(ask(at, GET))[0].code == Code.OVERLOADED
+    assert to_client(ask(at, "nonsense"))[0].code == Code.BAD_REQUEST
+
+
+def test_answered_put_does_not_count_toward_the_in_flight_limit() -> None:
+    """Otherwise, puts that wait for one hung node would cause new requests to be refused."""
+    at = coordinator(limits=Limits(in_flight=1))
+    for _ in range(3):
+        (mint,) = ask(at, put_of(keys=[b"k"]))
+        assert ask(at, GET)[0].message.code == Code.OVERLOADED
+        _, third = reply(at, mint, MINTED)
+        assert to_client(reply(at, third, Merged()))
+    assert at.in_flight == 3
+
+
+def test_put_that_was_not_minted_ends_unknown_at_its_deadline() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]), timeout_s=0.5)
+    assert at.on_tick(0.4, WALL) == []
+    (done,) = to_client(at.on_tick(0.5, WALL))
+    assert done.failures[0].code == Code.UNKNOWN
+    assert at.in_flight == 0
+    assert reply(at, mint, MINTED) == [] and at.late_replies == 1
+
+
+def test_expired_put_is_refused_without_being_started() -> None:
+    """The put was queued while the coordinator was paused, and its client has moved on."""
+    at = coordinator()
+    for expires in (0.0, 4.9, 5.0):
+        (answer,) = to_client(at.on_request("client", put_of(keys=[b"k"]), expires, 5.0, WALL))
+        assert answer.code == Code.EXPIRED
+    assert at.in_flight == 0
+
+
+def test_client_timeout_is_capped_at_the_configured_maximum() -> None:
+    at = coordinator(times=Times(timeout_max_s=3.0))
+    *_, last = ask(at, GET, timeout_s=60.0)
+    assert last.timeout_s == 3.0
+    assert to_client(at.on_tick(3.0, WALL))
+
+
+def test_replication_continues_past_client_timeout_until_linger_ends() -> None:
+    """A short client timeout does not shorten the time allowed for the remaining copies."""
+    at = coordinator(times=Times(linger_s=2.0))
+    (mint,) = ask(at, put_of(keys=[b"k"]), timeout_s=0.05)
+    second, third = reply(at, mint, MINTED, now=0.01)
+    assert to_client(reply(at, second, Merged(), now=0.02))
+    assert at.on_tick(0.06, WALL) == [] and at.in_flight == 1
+    (stand_in,) = at.on_failure(third.call, True, 1.0, WALL)
+    assert stand_in.message.hint_for == third.node
+    at.on_tick(2.02, WALL)
+    assert at.in_flight == 0
+
+
+def test_get_repairs_stale_owner_when_its_linger_time_ends() -> None:
+    at = coordinator()
+    first, second, _ = ask(at, GET)
+    reply(at, first, Fetched([None]))
+    reply(at, second, Fetched([HELD]))
+    (repair,) = at.on_tick(3.0, WALL)
+    assert repair.node == first.node and at.in_flight == 0
+
+
+def test_coordinator_paused_past_the_linger_time_sends_nothing_more() -> None:
+    """A very late copy could revive a key whose tombstone was reaped (rule joint-removal)."""
+    at = coordinator(times=Times(linger_s=2.0))
+    first, second, _ = ask(at, GET)
+    reply(at, first, Fetched([None]))
+    reply(at, second, Fetched([HELD]))
+    assert at.on_tick(5.0, WALL) == [] and at.in_flight == 0
+    (mint,) = ask(at, put_of(keys=[b"k"]), now=10.0)
+    assert len(reply(at, mint, MINTED, now=10.9)) == 2
+    (mint,) = ask(at, put_of(keys=[b"k"]), now=20.0)
+    assert reply(at, mint, MINTED, now=10_000.0) == []
+
+
+def test_copy_to_stand_in_times_out_before_the_operation_ends() -> None:
+    at = coordinator(times=Times(linger_s=2.0))
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    second, third = reply(at, mint, MINTED)
+    assert to_client(reply(at, second, Merged(), now=0.9))
+    (stand_in,) = at.on_failure(third.call, True, 2.8, WALL)
+    assert 0 < stand_in.timeout_s <= 1.0 + 2 * 2.0 - 2.8
+
+
+def test_timed_out_put_stays_open_until_its_linger_time_ends() -> None:
+    at = coordinator(times=Times(linger_s=2.0))
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    second, _ = reply(at, mint, MINTED)
+    (done,) = to_client(at.on_tick(1.0, WALL))
+    assert done.failures[0].code == Code.UNKNOWN
+    assert at.in_flight == 1
+    assert reply(at, second, Merged(), now=1.5) == []
+    at.on_tick(3.0, WALL)
+    assert at.in_flight == 0
+
+
+def test_put_skips_owners_that_became_suspected_since_it_began() -> None:
+    """Such an owner is not reported as suspected again, so the put would time out there."""
+    first, second, third = OWNERS
+    for before, now in ((frozenset(), {first, second}), (frozenset({second}), {first})):
+        at = coordinator()
+        ask(at, put_of(keys=[b"k"]))
+        at.on_suspected(before, before, 0.05, WALL)
+        (mint,) = at.on_suspected(before | now, frozenset(now), 0.1, WALL)
+        assert mint.node == third
+
+
+def test_copies_go_to_stand_ins_if_owners_became_suspected() -> None:
+    _, second, third = OWNERS
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    gone = frozenset({second, third})
+    assert at.on_suspected(gone, gone, 0.05, WALL) == []
+    copies = reply(at, mint, MINTED)
+    assert {copy.node for copy in copies}.isdisjoint(gone)
+    assert {copy.message.hint_for for copy in copies} == gone
+
+
+def test_copy_without_stand_in_is_sent_once_its_owner_is_back() -> None:
+    """Both other owners are suspected briefly, as happens on a busy machine."""
+    owners = frozenset(OWNERS)
+    ring = claim([member for member in ROUTING.ring.members if member.node in owners], 16)
+    at = Coordinator(replace(ROUTING, ring=ring))
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    gone = owners - {mint.node}
+    at.on_suspected(gone, gone, 0.05, WALL)
+    assert reply(at, mint, MINTED) == []
+    assert at.on_tick(0.2, WALL) == []
+    at.on_suspected(frozenset(), frozenset(), 0.25, WALL)
+    copies = at.on_tick(0.3, WALL)
+    assert {copy.node for copy in copies} == gone
+    (done,) = to_client(reply(at, copies[0], Merged(), 0.4))
+    assert not done.failures
+
+
+def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    gone = frozenset({OWNERS[0]})
+    (again,) = at.on_suspected(gone, gone, 0.1, WALL)
+    assert again.node == OWNERS[1] and again.message.put_ids == mint.message.put_ids
+    assert at.on_suspected(gone, frozenset(), 0.2, WALL) == []
+    (other,) = ask(at, put_of(keys=[b"k"]))
+    assert other.node == OWNERS[1]
+    merges = reply(at, mint, MINTED)  # a late answer is still used
+    assert len(merges) == 3, "the minter also learns of the possible second mint"
+
+
+BEGIN_S = 2 * DEFAULT_P99_S
+LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
+
+
+def test_mint_has_a_short_start_timeout_if_another_owner_is_left() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert mint.timeout_s == BEGIN_S
+    (second,) = reply(at, mint, Refused(Code.EXPIRED))
+    (third,) = reply(at, second, Refused(Code.EXPIRED))
+    assert [second.node, third.node] == list(OWNERS[1:])
+    assert second.timeout_s == BEGIN_S
+    assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
+
+
+def test_late_mint_is_retried_at_next_owner_which_is_then_preferred() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert at.wakes_at() is not None and at.on_wake(BEGIN_S, WALL, never_heard) == []
+    (again,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert again.node == OWNERS[1] and again.message.put_ids == mint.message.put_ids
+    (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
+    assert other.node == OWNERS[1]
+    assert again.message.again and not mint.message.again
+    merges = reply(at, again, MINTED, now=LATE_S)
+    assert {merge.node for merge in merges} == set(OWNERS)
+    assert reply(at, mint, Refused(Code.EXPIRED), now=1.0) == []
+    (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
+    assert other.node == OWNERS[1], "the slow owner has not persisted anything yet"
+    reply(at, next(m for m in merges if m.node == OWNERS[0]), Merged(), now=1.0)
+    (other,) = ask(at, put_of(keys=[b"k"]), now=1.1)
+    assert other.node == OWNERS[0]
+
+
+def test_late_mint_is_not_retried_if_its_node_was_heard_since() -> None:
+    """The node has already started or dropped the mint, and a retry could add a second version."""
+    at = coordinator()
+    ask(at, put_of(keys=[b"k"]))
+    assert at.on_wake(LATE_S, WALL, lambda node: LATE_S - MIN_WAIT_S - 0.01) == []
+    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard)
+
+
+def test_number_of_speculative_mints_is_limited() -> None:
+    at = coordinator()
+    for _ in range(200):
+        ask(at, put_of(keys=[b"k"]))
+    assert BURST <= len(at.on_wake(LATE_S, WALL, never_heard)) < BURST * (1 + 2 * BUDGET_RATIO)
+    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard) == []
+
+
+def test_large_batch_is_not_minted_speculatively() -> None:
+    at = coordinator()
+    calls = ask(at, put_of(keys=[b"k"] * (MAX_KEYS + 1)))
+    assert [call.timeout_s for call in calls] == [1.0]
+    assert at.wakes_at() is None
+
+
+def test_reply_of_the_wrong_type_counts_as_a_failure() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    (again,) = reply(at, mint, Fetched([None]))
+    assert isinstance(again.message, Mint)
+    (third,) = reply(at, again, Refused(Code.UNKNOWN))
+    calls = [third]
+    while isinstance(calls[-1], ToNode):
+        calls += reply(at, calls[-1], Refused(Code.READ_ONLY))
+    assert calls[-1].message.failures[0].code == Code.UNKNOWN
+
+
+def test_put_that_could_not_be_sent_to_any_node_is_unavailable() -> None:
+    at = coordinator()
+    (call,) = ask(at, put_of(keys=[b"k"]))
+    while isinstance(call, ToNode):
+        (call,) = at.on_failure(call.call, False, 0.1, WALL)
+    assert call.message.failures[0].code == Code.UNAVAILABLE
+    assert at.in_flight == 0
+
+
+def test_reply_to_an_unknown_call_is_ignored() -> None:
+    at = coordinator()
+    assert at.on_reply(99, Merged(), 0.0, WALL) == [] == at.on_failure(99, True, 0.0, WALL)
+    assert at.late_replies == 1
+
+
+# Ring changes (rule same-ring).
+
+PARTITION = partition_of(b"k", 16)
+SPARES = ROUTING.ring.preference(PARTITION)[3:]
+OTHER = Refused(Code.OTHER_EPOCH)
+
+
+def ring_with(*owners: bytes, of: int = PARTITION, ring: Ring = ROUTING.ring) -> Ring:
+    """Return a copy of `ring` in which partition `of` has the given owners."""
+    slots, first = list(ring.slots), of * 3
+    slots[first : first + 3] = owners
+    return replace(ring, slots=tuple(slots))
+
+
+GIVEN = ring_with(SPARES[0], *OWNERS[1:])
+"""The first owner's slot has gone to the first spare."""
+TWIN = next(
+    key
+    for key in (b"%d" % i for i in range(1000))
+    if (p := partition_of(key, 16)) != PARTITION and ROUTING.ring.owners(p) == OWNERS
+)
+"""A key of the same owners in another partition."""
+
+
+def exchanged(at: Coordinator, node: bytes, ring: Ring = GIVEN) -> list[Any]:
+    """Finish a view exchange with `node` that gives the coordinator `ring`. Return the effects."""
+    at.on_ring(ring, 0.1, WALL)
+    return at.on_exchanged(node, 0.1, WALL)
+
+
+def test_request_carries_the_epoch_of_its_keys_owners() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert mint.epoch == ROUTING.ring.epoch_of(PARTITION)
+    assert {call.epoch for call in ask(at, GET)} == {mint.epoch}
+    at.on_ring(GIVEN, 0.1, WALL)
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert (mint.node, mint.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
+
+
+def test_mint_refused_for_another_ring_is_retried_at_present_owner() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert reply(at, mint, OTHER) == [ExchangeViews(OWNERS[0])]
+    (again,) = exchanged(at, OWNERS[0])
+    assert (again.node, again.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
+    assert again.message == mint.message and again.call != mint.call
+    second, third = reply(at, again, MINTED)
+    assert {second.node, third.node} == set(OWNERS[1:])
+    (done,) = to_client(reply(at, second, Merged()))
+    assert isinstance(done, PutDone) and not done.failures
+
+
+def test_get_counts_the_present_owner_in_place_of_the_previous_owner() -> None:
+    at = coordinator()
+    first, second, _ = ask(at, replace(GET, options=STRICT))
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
+    (again,) = exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2]))
+    assert again.node == SPARES[0]
+    assert to_client(reply(at, again, Fetched([HELD], True))) == []
+    (found,) = to_client(reply(at, first, Fetched([HELD], True)))
+    assert isinstance(found, GetDone) and not found.failures
+
+
+def without(node: bytes, heir: bytes) -> Ring:
+    """Return the test ring with `node` replaced by `heir`."""
+    slots = tuple(heir if owner == node else owner for owner in ROUTING.ring.slots)
+    members = tuple(member for member in ROUTING.ring.members if member.node != node)
+    return replace(ROUTING.ring, slots=slots, members=members)
+
+
+def test_copy_at_a_replaced_owner_is_sent_to_its_replacement() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
+    second, _ = reply(at, mint, MINTED)
+    (copy,) = at.on_ring(without(OWNERS[0], SPARES[0]), 0.1, WALL)
+    assert copy.node == SPARES[0] and copy.message == second.message
+    assert to_client(reply(at, second, Merged())) == []
+    (done,) = to_client(reply(at, copy, Merged()))
+    assert isinstance(done, PutDone) and not done.failures
+
+
+def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
+    for held, heirs in ((Fetched([HELD], True), 1), (Refused(Code.NOT_READY), 0)):
+        at = coordinator()
+        first, *_ = ask(at, replace(GET, options=STRICT))
+        ring = without(OWNERS[0], SPARES[0])
+        assert at.on_ring(ring, 0.1, WALL) == []
+        out = reply(at, first, held)
+        assert len(out) == heirs and to_client(out) == []
+        if heirs:
+            assert out == [ExchangeViews(OWNERS[0])]
+            (again,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
+            assert again.node == SPARES[0]
+
+
+def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
+    """The partitions of the two keys move at different times while the get is in flight."""
+    both = ring_with(SPARES[0], *OWNERS[1:], of=partition_of(TWIN, 16), ring=GIVEN)
+    at = coordinator()
+    first, second, _ = ask(at, replace(GET, keys=[TWIN, b"k"], options=STRICT))
+    assert first.message.keys == [TWIN, b"k"]
+    reply(at, first, OTHER)
+    of_twin, of_k = exchanged(at, OWNERS[0])
+    assert (of_twin.node, of_twin.message.keys) == (OWNERS[0], [TWIN])
+    assert (of_k.node, of_k.message.keys) == (SPARES[0], [b"k"])
+    assert reply(at, of_twin, OTHER) == [ExchangeViews(OWNERS[0])]
+    (of_twin,) = exchanged(at, OWNERS[0], both)
+    assert (of_twin.node, of_twin.message.keys) == (SPARES[0], [TWIN])
+    assert reply(at, of_k, OTHER) == [ExchangeViews(SPARES[0])], (
+        "the new owner has an outdated view"
+    )
+    (of_k,) = exchanged(at, SPARES[0], both)
+    assert (of_k.node, of_k.epoch) == (SPARES[0], both.epoch_of(PARTITION))
+    reply(at, of_k, Fetched([HELD]))
+    assert to_client(reply(at, of_twin, Fetched([None]))) == []
+    (found,) = to_client(reply(at, second, Fetched([None, HELD])))
+    assert found.states == [None, HELD] and not found.failures and not found.degraded
+
+
+def fork(at: Coordinator, **columns: Any) -> list[Any]:
+    """Start a two-key put, move one key away from its minter, and return the resulting calls."""
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"], **columns))
+    assert (mint.node, mint.message.keys) == (OWNERS[0], [TWIN, b"k"])
+    assert reply(at, mint, OTHER) == [ExchangeViews(OWNERS[0])]
+    return exchanged(at, OWNERS[0])
+
+
+def test_batch_put_is_split_if_its_keys_get_different_owners() -> None:
+    at = coordinator()
+    of_twin, of_k = fork(at)
+    assert (of_twin.node, of_twin.message.keys) == (OWNERS[0], [TWIN])
+    assert (of_k.node, of_k.message.keys) == (SPARES[0], [b"k"])
+    assert of_k.epoch == GIVEN.epoch_of(PARTITION)
+    (next_of_k,) = reply(at, of_k, Refused(Code.NOT_READY))
+    assert (next_of_k.node, next_of_k.message.keys) == (OWNERS[1], [b"k"])
+    assert next_of_k.message.put_ids == of_k.message.put_ids == [bytes([1]) * 16]
+    _, twin_copy = reply(at, of_twin, MINTED)
+    assert to_client(reply(at, twin_copy, Merged())) == []
+    k_copy, _ = reply(at, next_of_k, MINTED)
+    assert k_copy.node == SPARES[0]
+    (done,) = to_client(reply(at, k_copy, Merged()))
+    assert done == PutDone([KEYS.seal(key, clock_of(HELD)) for key in (TWIN, b"k")])
+
+
+def test_batch_put_is_split_if_retried_after_a_ring_change() -> None:
+    """The ring changes during the first mint, which is then refused for an unrelated reason."""
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"]))
+    at.on_ring(GIVEN, 0.1, WALL)
+    of_twin, of_k = reply(at, mint, Refused(Code.NOT_READY))
+    assert (of_twin.node, of_k.node) == (OWNERS[0], SPARES[0])
+    assert at.in_flight == 2
+
+
+def test_maybe_applied_put_ends_unknown_after_it_was_split() -> None:
+    at = coordinator(w=3)
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
+    at.on_ring(GIVEN, 0.1, WALL)
+    of_twin, of_k = at.on_failure(mint.call, True, 0.1, WALL)
+    out: list[Any] = []
+    for call in (of_twin, of_k):
+        (second,) = reply(at, call, Refused(Code.NOT_READY))
+        (third,) = reply(at, second, Refused(Code.NOT_READY))
+        out = reply(at, third, Refused(Code.NOT_READY))
+    (done,) = to_client(out)
+    assert [failure.code for failure in done.failures] == [Code.UNKNOWN] * 2
+    assert at.in_flight == 0
+
+
+def test_put_in_progress_ends_unknown_if_quorum_becomes_unreachable() -> None:
+    at = coordinator(w=3)
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
+    at.on_ring(GIVEN, 0.1, WALL)
+    gone = frozenset(OWNERS[:2])
+    (done,) = to_client(at.on_suspected(gone, gone, 0.1, WALL))
+    assert [failure.code for failure in done.failures] == [Code.UNKNOWN] * 2
+    assert at.on_failure(mint.call, True, 0.2, WALL) == []
+
+
+def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
+    """Return both mints of a two-key put: one is slow, the other is refused after a slot move."""
+    (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
+    (second,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert second.node == OWNERS[1]
+    reply(at, second, OTHER)
+    assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
+    return first, second
+
+
+def test_batch_put_is_not_split_while_first_mint_may_still_succeed() -> None:
+    at = coordinator()
+    first, _ = late_and_forked(at)
+    copies = reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
+    assert {copy.node for copy in copies} >= {OWNERS[1], OWNERS[2]}
+    assert at.in_flight == 1
+
+
+def test_batch_put_is_split_once_its_first_minter_is_lost() -> None:
+    at = coordinator()
+    first, _ = late_and_forked(at)
+    of_twin, of_k = at.on_failure(first.call, True, 0.2, WALL)
+    assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
+
+
+def test_batch_put_is_split_once_no_other_minter_is_left() -> None:
+    """The remaining owner was skipped because the keys' owners differ.
+
+    The split allows it again.
+    """
+    at = coordinator()
+    (first,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
+    (second,) = at.on_wake(LATE_S, WALL, never_heard)
+    (third,) = reply(at, second, Refused(Code.NOT_READY), now=LATE_S)
+    reply(at, third, OTHER, now=LATE_S)
+    assert exchanged(at, OWNERS[2]) == []
+    of_twin, of_k = reply(at, first, Refused(Code.EXPIRED), now=LATE_S)
+    assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
+
+
+def test_split_put_keeps_its_deadline_and_leaves_other_keys_alone() -> None:
+    at = coordinator(w=1)
+    keys = keys_of_different_routes(2)
+    other = next(key for key in keys if ROUTING.ring.owners(partition_of(key, 16)) != OWNERS)
+    mint, of_other = ask(at, put_of(keys=[TWIN, other, b"k"]))
+    reply(at, mint, OTHER, now=0.5)
+    at.on_ring(GIVEN, 0.1, WALL)
+    of_twin, of_k = at.on_exchanged(OWNERS[0], 0.5, WALL)
+    assert [call.message.keys for call in (of_twin, of_k)] == [[TWIN], [b"k"]]
+    assert to_client(reply(at, of_k, MINTED, now=0.6)) == []
+    assert to_client(reply(at, of_other, MINTED, now=0.6)) == []
+    (done,) = to_client(at.on_tick(1.0, WALL))
+    assert [failure.index for failure in done.failures] == [0]
+    assert done.contexts[0] is None and None not in done.contexts[1:]
+
+
+def test_split_put_reaches_a_new_owner_outside_its_first_route() -> None:
+    """All original owners are suspected or refuse, but the new owner of one key is healthy."""
+    at = coordinator(w=1)
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
+    at.on_ring(GIVEN, 0.1, WALL)
+    gone = frozenset(OWNERS[1:])
+    assert at.on_suspected(gone, gone, 0.1, WALL) == []
+    of_twin, of_k = reply(at, mint, Refused(Code.NOT_READY))
+    assert (of_twin.node, of_k.node) == (OWNERS[0], SPARES[0])
+
+
+def test_refused_copy_is_not_resent_after_the_operation_has_ended() -> None:
+    """The coordinator is paused for a minute during the view exchange (rule joint-removal)."""
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    second, _ = reply(at, mint, MINTED)
+    reply(at, second, OTHER)
+    at.on_ring(GIVEN, 0.1, WALL)
+    assert at.on_exchanged(OWNERS[1], 60.0, WALL) == []
+
+
+def test_speculative_mint_is_not_retried_once_the_first_succeeded() -> None:
+    """The second node refuses the speculative mint because it has another ring."""
+    at = coordinator()
+    (first,) = ask(at, put_of(keys=[b"k"]))
+    (second,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
+    reply(at, first, MINTED)
+    assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
+
+
+def test_minted_batch_is_not_split_by_refusal_of_speculative_mint() -> None:
+    at = coordinator()
+    (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
+    (second,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
+    assert reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
+    assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
+    assert at.in_flight == 1
+
+
+def test_mint_is_not_resent_for_an_owner_that_was_given_up() -> None:
+    """The first owner is suspected and the put moves on. Then the first owner's refusal arrives."""
+    at = coordinator()
+    (first,) = ask(at, put_of(keys=[b"k"]))
+    gone = frozenset({OWNERS[0]})
+    (second,) = at.on_suspected(gone, gone, 0.1, WALL)
+    at.on_suspected(frozenset(), frozenset(), 0.1, WALL)
+    assert second.node == OWNERS[1]
+    assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
+    assert exchanged(at, OWNERS[0]) == []
+
+
+def test_split_put_tries_slow_nodes_last() -> None:
+    at = coordinator()
+    ask(at, put_of(keys=[b"k"]))
+    (_,) = at.on_wake(LATE_S, WALL, never_heard)
+    assert at.speculation.slow == {OWNERS[0]}
+    (mint,) = ask(at, put_of(keys=[TWIN, b"k"]))
+    assert mint.node == OWNERS[1]
+    at.on_ring(GIVEN, 0.1, WALL)
+    of_twin, _ = reply(at, mint, Refused(Code.NOT_READY))
+    assert (of_twin.node, of_twin.message.keys) == (OWNERS[1], [TWIN])
+
+
+def strict_put_with_a_suspected_owner() -> tuple[Coordinator, ToNode, ToNode]:
+    at = coordinator()
+    gone = frozenset({OWNERS[2]})
+    at.on_suspected(gone, gone, 0.0, WALL)
+    (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
+    owner, stand_in = reply(at, mint, MINTED)
+    assert owner.node == OWNERS[1] and stand_in.node not in OWNERS
+    assert stand_in.message.hint_for == OWNERS[2]
+    assert reply(at, stand_in, Merged()) == [], "a stand-in must not count towards W"
+    return at, owner, stand_in
+
+
+def test_strict_put_leaves_the_copy_of_a_suspected_owner_at_a_stand_in() -> None:
+    at, owner, _ = strict_put_with_a_suspected_owner()
+    (done,) = to_client(reply(at, owner, Merged()))
+    assert not done.failures and at.in_flight == 0
+
+
+@pytest.mark.parametrize("fault", ["lost", "suspected", "overloaded"])
+def test_strict_put_tries_a_suspected_owner_once_it_is_needed(fault: str) -> None:
+    at, owner, _ = strict_put_with_a_suspected_owner()
+    if fault == "lost":
+        out = at.on_failure(owner.call, True, 0.2, WALL)
+    elif fault == "suspected":
+        out = at.on_suspected(frozenset(OWNERS[1:]), frozenset({owner.node}), 0.2, WALL)
+    else:
+        out = reply(at, owner, Refused(Code.OVERLOADED))
+    (last_resort,) = [one for one in out if isinstance(one, ToNode) and one.node == OWNERS[2]]
+    assert not to_client(out) and not last_resort.message.hint_for
+    (done,) = to_client(reply(at, last_resort, Merged(), 0.3))
+    assert not done.failures
+
+
+def test_strict_put_tries_a_suspected_owner_while_another_one_stalls() -> None:
+    at, _, _ = strict_put_with_a_suspected_owner()
+    assert at.on_tick(0.1, WALL) == []
+    (last_resort,) = at.on_tick(0.2, WALL)
+    assert last_resort.node == OWNERS[2] and at.on_tick(0.3, WALL) == []
+    (done,) = to_client(reply(at, last_resort, Merged(), 0.3))
+    assert not done.failures
+
+
+@pytest.mark.parametrize("is_late_first", [False, True])
+@pytest.mark.parametrize("fault", ["suspected", "removed"])
+def test_node_that_gets_no_more_writes_is_not_left_slow(fault: str, is_late_first: bool) -> None:
+    at, gone = coordinator(), frozenset(OWNERS[:1])
+    ask(at, put_of(keys=[b"k"]))
+    if is_late_first:
+        at.on_wake(at.wakes_at(), WALL, never_heard)
+        assert at.speculation.slow == gone
+    if fault == "suspected":
+        at.on_suspected(gone, gone, 0.3, WALL)
+    else:
+        at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
+    if not is_late_first:
+        at.on_wake(at.wakes_at(), WALL, never_heard)
+    assert not at.speculation.slow
+
+
+def test_reader_of_large_values_is_charged_for_them_on_the_fast_path() -> None:
+    at, large = coordinator(), state(version(dot("a", 1), bytes(100_000)))
+    at.on_request("client", GET, 1.0, 0.0, WALL, "reader")  # remains open
+    for fetch in at.on_request("client", GET, 1.0, 0.0, WALL, "reader"):
+        reply(at, fetch, Fetched([large]))
+    allowed = [reads for reads in range(5) if at.allows_fast_path("reader", reads, 0.1)]
+    assert allowed == [0, 1, 2] and at.allows_fast_path("other", 1000, 0.1)
+    assert at.weight_of("reader", 7, 2) == 7 + 2 * len(large)
+    assert at.allowance("reader", 0.1).requests == 0 < at.allowance("other", 0.1).requests
+
+
+def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
+    at = coordinator()
+    (one,), (other,) = ask(at, put_of(keys=[b"k"])), ask(at, put_of(keys=[b"k"]), to="other")
+    assert reply(at, one, OTHER) == [ExchangeViews(OWNERS[0])]
+    assert reply(at, other, OTHER) == []
+    assert [call.node for call in exchanged(at, OWNERS[0])] == [SPARES[0]] * 2
+    assert at.on_exchanged(OWNERS[0], 0.1, WALL) == []
+
+
+def test_get_sends_nothing_after_a_view_exchange_that_outlasts_it() -> None:
+    at = coordinator()
+    first, *others = ask(at, GET)
+    assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
+    for call in others:
+        reply(at, call, Fetched([HELD]))
+    at.on_tick(2.2, WALL)
+    assert at.in_flight == 0
+    assert exchanged(at, OWNERS[0]) == [] and at.in_flight == 0
+
+
+def test_retries_at_a_node_with_another_ring_are_limited() -> None:
+    at = coordinator()
+    (call,) = ask(at, put_of(keys=[b"k"]))
+    for _ in range(TRIES - 1):
+        assert reply(at, call, OTHER) == [ExchangeViews(OWNERS[0])]
+        (call,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
+        assert call.node == OWNERS[0]
+    reply(at, call, OTHER)
+    (call,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
+    assert call.node == OWNERS[1], "the put moves on to the next owner"
+
+
+def test_stand_in_that_becomes_an_owner_is_counted_once() -> None:
+    """While a node stands in for one owner, it receives the slot of another owner."""
+    at = coordinator(w=3)
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    second, third = reply(at, mint, MINTED)
+    (stand_in,) = reply(at, second, Refused(Code.NOT_READY))
+    assert stand_in.node == SPARES[0] and stand_in.message.hint_for == OWNERS[1]
+    reply(at, third, OTHER)
+    (other,) = exchanged(at, OWNERS[2], ring_with(*OWNERS[:2], SPARES[0]))
+    assert other.node == SPARES[1] and other.message.hint_for == OWNERS[2]
+    assert to_client(reply(at, stand_in, Merged())) == []
+    assert to_client(reply(at, other, Merged()))
+
+
+def test_new_owner_that_took_a_hint_first_is_counted_once() -> None:
+    """A new owner stands in for another owner before it learns of its own slot."""
+    at, new_ring = coordinator(w=3), ring_with(OWNERS[0], SPARES[0], OWNERS[2])
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    second, _ = reply(at, mint, MINTED)
+    reply(at, second, OTHER)
+    (other,) = exchanged(at, OWNERS[1], new_ring)
+    assert reply(at, other, OTHER) == [ExchangeViews(SPARES[0])]
+    gone = frozenset({OWNERS[2]})
+    (stand_in,) = at.on_suspected(gone, gone, 0.1, WALL)
+    assert (stand_in.node, stand_in.epoch) == (SPARES[0], mint.epoch)
+    assert to_client(reply(at, stand_in, Merged())) == []
+    (elsewhere,) = exchanged(at, SPARES[0], new_ring)
+    assert elsewhere.node == SPARES[1] and elsewhere.message.hint_for == OWNERS[1]
+    assert to_client(reply(at, elsewhere, Merged()))
+
+
+def test_new_owner_that_refused_to_mint_still_gets_its_copy() -> None:
+    at = coordinator(w=3)
+    (mint,) = ask(at, put_of(keys=[b"k"], strict=True))
+    reply(at, mint, OTHER)
+    (again,) = exchanged(at, OWNERS[0])
+    assert again.node == SPARES[0]
+    (mint,) = reply(at, again, Refused(Code.NOT_READY))
+    assert mint.node == OWNERS[1]
+    merges = reply(at, mint, MINTED)
+    assert [merge.node for merge in merges] == [SPARES[0], OWNERS[2]]
+    reply(at, merges[0], Merged())
+    (done,) = to_client(reply(at, merges[1], Merged()))
+    assert isinstance(done, PutDone) and not done.failures
+
+
+def test_suspected_present_owner_is_skipped_after_view_exchange() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    reply(at, mint, OTHER)
+    at.on_suspected(frozenset({SPARES[0]}), frozenset({SPARES[0]}), 0.1, WALL)
+    (call,) = exchanged(at, OWNERS[0])
+    assert call.node == OWNERS[1]
+
+
+def test_timed_out_put_is_not_resent_after_view_exchange() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    reply(at, mint, OTHER)
+    (ended,) = to_client(at.on_tick(1.0, WALL))
+    assert ended.failures[0].code == Code.UNKNOWN
+    at.on_tick(60.0, WALL)
+    assert at.in_flight == 0
+    assert exchanged(at, OWNERS[0]) == []
+
+
+def test_mint_moves_to_the_next_owner_if_new_owner_is_suspected() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    reply(at, mint, OTHER)
+    exchanged(at, OWNERS[0])
+    new = frozenset({SPARES[0]})
+    (call,) = at.on_suspected(new, new, 0.2, WALL)
+    assert call.node == OWNERS[1] and isinstance(call.message, Mint)
+
+
+def test_copy_goes_to_next_stand_in_if_the_first_became_an_owner() -> None:
+    """The first stand-in has become an owner, so it refuses a copy sent under the old epoch."""
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    reply(at, mint, OTHER)
+    (again,) = exchanged(at, OWNERS[0])
+    second, third = reply(at, again, MINTED)
+    (stand_in,) = reply(at, second, Refused(Code.NOT_READY))
+    assert (stand_in.node, stand_in.epoch) == (SPARES[0], mint.epoch)
+    assert reply(at, stand_in, OTHER) == [ExchangeViews(SPARES[0])]
+    (other,) = exchanged(at, SPARES[0])
+    assert other.node == SPARES[1] and other.message.hint_for == OWNERS[1]
+    assert to_client(reply(at, third, Merged()))

@@ -1,0 +1,95 @@
+"""Tests of a put's mint results: states to replicate, contexts to return, and failed keys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, MintedKeys
+from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted, PutOutcome
+from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.version import clock_of
+from tests.core.histories import dot, state, version
+
+KEYS = [b"a", b"b", b"c"]
+MINT = Mint(KEYS, [0, 1, 0], [b"v"] * 3, [None] * 3, [bytes(16)] * 3, [0] * 3)
+STATES = [state(version(dot("a", i), b"v")) for i in (1, 2, 3)]
+CLOCKS = [clock_of(one) for one in STATES]
+MARK = mark_of(bytes(16), stored_put_id(bytes(16), b"v", None, 0))
+MANY = int(Code.TOO_MANY_SIBLINGS)
+ELSE = int(Code.NO_MEMORY)
+
+
+def made(minted: Minted, doubtful: bool = False) -> MintedKeys:
+    it = MintedKeys(MINT)
+    it.on_minted(minted, 2, doubtful)
+    return it
+
+
+def test_minted_states_go_to_other_owners_and_contexts_to_caller() -> None:
+    it = made(Minted(STATES, CLOCKS))
+    assert it.merge_for(None) == Merge(KEYS, [0, 1, 0], STATES)
+    assert it.merge_for(b"owner").hint_for == b"owner"
+    assert it.outcome(Code.OK, 2, 2, "") == PutOutcome(CLOCKS, ())
+
+
+@pytest.mark.parametrize(
+    ("code", "doubtful", "told"),
+    [(MANY, False, MANY), (ELSE, False, ELSE), (ELSE, True, int(Code.UNKNOWN))],
+)
+def test_refused_key_fails_alone_and_is_unknown_if_maybe_applied(
+    code: int, doubtful: bool, told: int
+) -> None:
+    states: list[Any] = [STATES[0], None, STATES[2]]
+    clocks: list[Any] = [CLOCKS[0], None, CLOCKS[2]]
+    it = made(Minted(states, clocks, [0, code, 0]), doubtful)
+    assert it.live == [0, 2]
+    kept = [STATES[0], STATES[2]]
+    if doubtful:  # the states get a mark because another node may have minted them too
+        kept = [with_mark(one, MARK) for one in kept]
+        clocks = [clock_of(kept[0]), None, clock_of(kept[1])]
+    assert it.merge_for(None) == Merge([b"a", b"c"], [0, 0], kept)
+    refused = Failure(1, told, 2, 0)
+    assert it.outcome(Code.OK, 2, 2, "") == PutOutcome(clocks, (refused,))
+    others = [Failure(row, Code.UNAVAILABLE, 2, 1, "why") for row in (0, 2)]
+    ended = it.outcome(Code.UNAVAILABLE, 2, 1, "why")
+    assert ended.contexts == [None] * 3
+    assert list(ended.failures) == [others[0], refused, others[1]]
+
+
+def test_late_results_of_the_same_puts_are_merged_with_the_first() -> None:
+    it = made(Minted(STATES, CLOCKS))
+    assert not it.on_late(Minted(STATES, CLOCKS)), "the same result adds nothing"
+    late = state(version(dot("b", 1), b"v"))
+    assert it.on_late(Minted([late, None, None], [clock_of(late), None, None]))
+    both = merge(STATES[0], late)
+    assert it.merge_for(None).states == [both, *STATES[1:]]
+    assert it.outcome(Code.OK, 2, 2, "").contexts == [merge(CLOCKS[0], clock_of(late)), *CLOCKS[1:]]
+
+
+def test_late_result_is_merged_into_its_own_key() -> None:
+    refused: list[Any] = [None, *STATES[1:]]
+    it = made(Minted(refused, [None, *CLOCKS[1:]], [MANY, 0, 0]))
+    late = state(version(dot("b", 1), b"v"))
+    assert it.on_late(Minted([None, late, None], [None, clock_of(late), None]))
+    assert it.merge_for(None).states == [merge(STATES[1], late), STATES[2]]
+    contexts = it.outcome(Code.OK, 2, 2, "").contexts
+    assert contexts == [None, merge(CLOCKS[1], clock_of(late)), CLOCKS[2]]
+
+
+def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
+    it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, [0, int(Code.READ_ONLY), 0]), False)
+    (failure,) = it.outcome(Code.OK, 2, 2, "").failures
+    assert failure.code == Code.UNAVAILABLE and "disks" in failure.text
+
+
+def test_key_refused_for_load_is_unknown_only_if_maybe_applied() -> None:
+    busy = [0, int(Code.OVERLOADED), 0]
+    for doubtful, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
+        it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), doubtful)
+        (failure,) = it.outcome(Code.OK, 2, 2, "").failures
+        assert failure.code == code
+        assert doubtful or failure.text == OVERLOADED_TEXT

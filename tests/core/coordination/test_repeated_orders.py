@@ -1,0 +1,174 @@
+"""Random histories of one key whose puts are minted twice, run on three real replicas.
+
+Mints, answers, copies and comparisons happen in random order, and some are lost. In the end all
+copies are equal, and a put is missing only if a later put replaced it. Readers see no replaced
+value and miss no live one, except in the rare cases listed in docs/decisions.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from random import Random
+
+from dynamo_ray.core.coordination.minted_keys import MintedKeys
+from dynamo_ray.core.messages.messages import Merge, Mint, Minted
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.clock import Clock, Dot
+from dynamo_ray.core.versions.duplicate_puts import hidden_puts, replaced_puts
+from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.version import State, clock_of, decode
+from tests.core.histories import incarnation, node_id
+
+NOW_MS, KEY = 1_800_000_000_000, b"k"
+# Some of these seeds lose a value if hidden versions are dropped.
+HISTORIES, STEPS = range(500, 900), 150
+
+
+@dataclass(eq=False)
+class Put:
+    """A put, with each dot under which it was minted and the clock of that mint."""
+
+    mint: Mint
+    context: Clock | None = None
+    dots: dict[Dot, Clock] = field(default_factory=dict)
+
+    @property
+    def id(self) -> bytes:
+        """The put id as it is stored in this put's versions."""
+        row = self.mint
+        return stored_put_id(row.put_ids[0], row.values[0], row.contexts[0], 0)
+
+    def had_seen(self, other: Put) -> bool:
+        """Return whether this put replaced a version of `other`."""
+        return any(clock.covers(dot) for clock in self.dots.values() for dot in other.dots)
+
+
+class World:
+    """Three owners of one key, and the puts of one random history."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = Random(seed)
+        self.now_ms = NOW_MS
+        settings = Settings(partitions=1)
+        self.nodes = [Replica(node_id(name), settings, [{}], frozenset([0])) for name in "abc"]
+        for number, node in enumerate(self.nodes):
+            node.on_incarnation(incarnation(number + 1))
+        self.puts: list[Put] = []
+        self.lost = self.rng.choice((0.0, 0.2, 0.4))
+        # Pending messages per connection. Each connection delivers in order.
+        self.lines: dict[object, list[Callable[[], None]]] = defaultdict(list)
+
+    def play(self) -> State:
+        """Run the history, compare the copies until they are equal, and return the final state."""
+        puts = self.rng.randint(2, 5)
+        for _ in range(STEPS):
+            self.now_ms += self.rng.choice((1, 5, 50))
+            ready = [line for line in self.lines.values() if line]
+            if len(self.puts) < puts and (not ready or self.rng.random() < 0.25):
+                self.begin_put()
+            elif self.rng.random() < 0.1:
+                self.compare(*self.rng.sample(self.nodes, 2))
+            elif ready:
+                self.rng.choice(ready).pop(0)()
+        for _ in range(4):
+            for node in self.nodes:
+                for other in self.nodes:
+                    self.compare(node, other)
+        (left,) = {node.maps[0].get(KEY) for node in self.nodes}
+        return decode(left) if left else State()
+
+    def begin_put(self) -> None:
+        """Start a random put or delete, with or without a context, to be minted once or twice."""
+        number = len(self.puts)
+        held = self.rng.choice(self.nodes).maps[0].get(KEY)
+        context = clock_of(held) if held and self.rng.random() < 0.5 else None
+        value = None if self.rng.random() < 0.2 else b"%d" % number
+        id_ = self.now_ms.to_bytes(6, "big") + b"%010d" % number
+        put = Put(Mint([KEY], [0], [value], [context], [id_], [0]))
+        put.context = decode(context).clock if context else None
+        self.puts.append(put)
+        is_twice = self.rng.random() < 0.6
+        first, second = self.rng.sample(self.nodes, 2)
+        keys = MintedKeys(put.mint)
+        self.lines[put, 1].append(lambda: self.mint(put, first, keys, is_twice))
+        if is_twice:
+            again = replace(put.mint, again=True)
+            other = keys if self.rng.random() < 0.6 else MintedKeys(again)
+            self.lines[put, 2].append(lambda: self.mint(put, second, other, True, again))
+
+    def mint(
+        self, put: Put, node: Replica, keys: MintedKeys, doubtful: bool, mint: Mint | None = None
+    ) -> None:
+        """Deliver a mint to a node and queue its answer, unless the answer is randomly lost."""
+        known = node.recognised
+        (*_, reply) = node.on_mint("co", mint or put.mint, self.now_ms)
+        node.on_persisted(node.queue.last)
+        if node.recognised == known:
+            delta = decode(reply.message.states[0])
+            put.dots |= {one.dot: delta.clock for one in delta.versions if one.put_id == put.id}
+        if self.rng.random() >= self.lost:
+            self.lines[keys, node].append(lambda: self.answer(keys, node, reply.message, doubtful))
+
+    def answer(self, keys: MintedKeys, minter: Replica, minted: Minted, doubtful: bool) -> None:
+        """Handle a mint's answer as a coordinator would, by sending copies to the owners."""
+        if not hasattr(keys, "is_told"):
+            keys.is_told = True
+            lacks = keys.on_minted(minted, 2, doubtful)
+            to = [node for node in self.nodes if lacks or node is not minter]
+        else:
+            to = self.nodes if keys.on_late(minted) else []
+        for node in to:
+            if self.rng.random() >= self.lost:
+                copy = keys.merge_for(None).states[0]
+                self.lines["copies", keys, node].append(lambda n=node, c=copy: merge(n, c))
+
+    def compare(self, node: Replica, other: Replica) -> None:
+        """Merge the state that `other` holds into `node`."""
+        if KEY in other.maps[0]:
+            merge(node, other.maps[0][KEY])
+
+
+def merge(node: Replica, state: bytes) -> None:
+    node.on_merge("co", Merge([KEY], [0], [state]))
+    node.on_persisted(node.queue.last)
+
+
+def survives(put: Put, puts: list[Put], left: set[bytes]) -> bool:
+    """Return whether `left` has the put, or a put that replaced it directly or indirectly."""
+    seen, todo = set(), [put]
+    while todo:
+        one = todo.pop()
+        if one.id in left:
+            return True
+        if one not in seen:
+            seen.add(one)
+            todo += [other for other in puts if other is not one and other.had_seen(one)]
+    return False
+
+
+def test_repeated_mints_lose_no_put_and_show_no_replaced_value() -> None:
+    repeated = hidden = 0
+    coincidences: set[int] = set()
+    for seed in HISTORIES:
+        world = World(seed)
+        state = world.play()
+        left, out_of_sight = {one.put_id for one in state.versions}, hidden_puts(state)
+        puts = [put for put in world.puts if put.dots]
+        for put in puts:
+            assert survives(put, puts, left), f"history {seed} lost {put.mint.values}"
+            if not survives(put, puts, left - out_of_sight):
+                coincidences.add(seed)
+        # Puts that replaced each other all stay visible.
+        standing = [put for put in puts if put.id in left - replaced_puts(state.clock)]
+        for later in standing:
+            for put in puts:
+                is_replaced = later.context and any(map(later.context.covers, put.dots))
+                if is_replaced and put.id in left - out_of_sight:
+                    coincidences.add(seed)
+        repeated += sum(len(put.dots) > 1 for put in puts)
+        hidden += bool(out_of_sight)
+    assert len(coincidences) <= len(HISTORIES) / 100
+    assert repeated > len(HISTORIES) / 2 and hidden > len(HISTORIES) / 50

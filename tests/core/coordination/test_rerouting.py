@@ -1,0 +1,88 @@
+"""Tests of rerouting a message that a node refused because the ring has changed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo_ray.core.coordination.rerouting import Part, reroute
+from dynamo_ray.core.membership.ring import Member, Ring
+from dynamo_ray.core.messages.messages import Fetch, Merge, Mint
+from dynamo_ray.core.messages.repair import Copy
+from tests.core.histories import node_id
+
+A, B, C, D, E, F = map(node_id, "abcdef")
+MEMBERS = tuple(Member(node_id(x), x) for x in "abcdef")
+BEFORE = (A, B, C)
+
+
+def ring(*rows: tuple[bytes, ...]) -> Ring:
+    return Ring(len(rows), 3, MEMBERS, tuple(node for row in rows for node in row))
+
+
+def mint(*partitions: int, hint_for: bytes = b"") -> Mint:
+    rows = len(partitions)
+    ids, keys = [bytes(16)] * rows, [b"k"] * rows
+    return Mint(keys, list(partitions), [b"v"] * rows, [None] * rows, ids, [0] * rows, hint_for)
+
+
+def merge(*partitions: int, hint_for: bytes = b"") -> Merge:
+    return Merge([b"k"] * len(partitions), list(partitions), [b"s"] * len(partitions), hint_for)
+
+
+def fetch(*partitions: int) -> Fetch:
+    return Fetch([b"k"] * len(partitions), list(partitions))
+
+
+def test_message_to_a_former_owner_goes_to_the_slots_new_owner() -> None:
+    now = ring((A, D, C))
+    message: Any
+    for message in (mint(0), merge(0), fetch(0)):
+        assert reroute(now, BEFORE, B, message) == [Part(None, D, message, now.epoch_of(0))]
+
+
+def test_node_that_is_still_an_owner_is_asked_again() -> None:
+    now = ring((A, D, C))
+    assert reroute(now, BEFORE, A, mint(0)) == [Part(None, A, mint(0), now.epoch_of(0))]
+
+
+def test_new_owner_that_already_got_the_message_gets_no_second() -> None:
+    """C now owns B's slot, but was already contacted for its own. Its copy must not count twice."""
+    assert reroute(ring((A, C, D)), BEFORE, B, merge(0)) is None
+    assert reroute(ring((A, C, B)), BEFORE, B, merge(0)) is None
+
+
+def test_stand_in_gets_a_hint_for_the_slots_current_owner() -> None:
+    now = ring((A, E, C))
+    for message in (mint(0, hint_for=B), merge(0, hint_for=B)):
+        (found,) = reroute(now, BEFORE, D, message) or ()
+        assert found.node == D and found.epoch == now.epoch_of(0) and found.rows is None
+        assert found.message.hint_for == E
+        assert found.message.keys == message.keys and found.message.partitions == [0]
+
+
+def test_stand_in_that_became_an_owner_is_no_stand_in_any_more() -> None:
+    assert reroute(ring((A, D, C)), BEFORE, D, merge(0, hint_for=B)) is None
+    assert reroute(ring((A, E, D)), BEFORE, D, merge(0, hint_for=B)) is None
+
+
+def test_fetch_from_a_stand_in_is_repeated_at_the_same_node() -> None:
+    now = ring((A, E, C))
+    assert reroute(now, BEFORE, D, fetch(0)) == [Part(None, D, fetch(0), now.epoch_of(0))]
+
+
+def test_message_is_split_if_its_keys_now_have_different_owners() -> None:
+    now = ring((A, B, C), (A, B, D))
+    message = mint(0, 1, 0)
+    assert reroute(now, BEFORE, A, message) == [
+        Part([0, 2], A, mint(0, 0), now.epoch_of(0)),
+        Part([1], A, mint(1), now.epoch_of(1)),
+    ]
+    assert [part.node for part in reroute(now, BEFORE, C, message) or ()] == [C, D]
+
+
+def test_message_is_not_rerouted_if_any_part_has_no_target() -> None:
+    assert reroute(ring((A, B, C), (A, C, D)), BEFORE, B, merge(0, 1)) is None
+
+
+def test_copy_request_is_not_rerouted() -> None:
+    assert reroute(ring((A, D, C)), BEFORE, B, Copy(0, b"")) is None

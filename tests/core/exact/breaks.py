@@ -1,0 +1,250 @@
+"""Deliberate bugs, each of which disables one safety rule of the exact-key state machines.
+
+Each bug is a function that takes pytest's monkeypatch. test_stories.py and test_world.py show what
+goes wrong with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from dynamo_ray.core.exact import acceptor, acceptor_recovery, content, owner, proposer
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
+from dynamo_ray.core.exact.ballots import NO_BALLOT
+from dynamo_ray.core.exact.content import NO_ID
+from dynamo_ray.core.exact.metadata import Floor, PartitionMeta
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
+from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.exact.removal import Garbage, Remover
+from dynamo_ray.core.messages.messages import Reply
+
+BREAKS: dict[str, Callable[[Any], None]] = {}
+
+
+def breaks(rule: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
+    """Return a decorator that registers a function in BREAKS as the way to disable `rule`."""
+
+    def enter(how: Callable[[Any], None]) -> Callable[[Any], None]:
+        BREAKS[rule] = how
+        return how
+
+    return enter
+
+
+def around(patch: Any, where: Any, name: str, how: Callable[..., Any]) -> None:
+    """Replace `where.name` with `how`, which gets the original function as its first argument."""
+    before = getattr(where, name)
+    patch.setattr(where, name, lambda *args, **more: how(before, *args, **more))
+
+
+@breaks("an acceptor accepts nothing below what it promised")
+def _(patch: Any) -> None:
+    def vote(before: Any, self: Any, place: Any, memory: Any, asked: Any, *rest: Any) -> Any:
+        if asked[1] is not None:
+            around_register = self.register(*place)
+            self.register = lambda *_: around_register._replace(promised=NO_BALLOT)
+        try:
+            return before(self, place, memory, asked, *rest)
+        finally:
+            self.__dict__.pop("register", None)
+
+    around(patch, Acceptor, "_vote", vote)
+
+
+@breaks("no ballot is promised twice")
+def _(patch: Any) -> None:
+    def vote(before: Any, self: Any, place: Any, memory: Any, asked: Any, *rest: Any) -> Any:
+        register = self.register(*place)
+        if asked[1] is None and asked[0] == register.promised:
+            self.register = lambda *_: register._replace(promised=NO_BALLOT)
+        try:
+            return before(self, place, memory, asked, *rest)
+        finally:
+            self.__dict__.pop("register", None)
+
+    around(patch, Acceptor, "_vote", vote)
+
+
+@breaks("an answer waits for the fsync of all that it shows")
+def _(patch: Any) -> None:
+    patch.setattr(Registers, "reply", lambda self, to, message, shown: [Reply(to, message)])
+
+
+@breaks("whoever may have forgotten votes begins a new line")
+def _(patch: Any) -> None:
+    def begin(before: Any, self: Any, placement: Any, unsure: Any = (), is_new: Any = False) -> Any:
+        return before(self, placement, (), is_new)
+
+    around(patch, ExactOwner, "begin", begin)
+
+
+@breaks("an heir copies N - Q + 1 owners before it votes")
+def _(patch: Any) -> None:
+    patch.setattr(VoteRecovery, "needed", 1)
+
+
+@breaks("owners that lack votes themselves prove nothing")
+def _(patch: Any) -> None:
+    def on_inherit(before: Any, self: Any, to: Any, message: Any) -> Any:
+        with patch.context() as within:
+            within.setattr(Acceptor, "votes_for", lambda self, partition: True)
+            return before(self, to, message)
+
+    around(patch, VoteRecovery, "on_inherit", on_inherit)
+
+
+@breaks("an heir begins a new line")
+def _(patch: Any) -> None:
+    patch.setattr(acceptor_recovery, "with_new_line", lambda lines, copy, id_: lines)
+
+
+@breaks("no two heirs begin the same line")
+def _(patch: Any) -> None:
+    around(
+        patch,
+        acceptor_recovery,
+        "with_new_line",
+        lambda before, *given: before(*given[:2], bytes(8)),
+    )
+
+
+@breaks("votes count only among those who know the same lines")
+def _(patch: Any) -> None:
+    def on_vote(before: Any, self: Any, to: Any, message: Any, now_ms: int) -> Any:
+        lines = [self.memory(partition).lines for partition in message.partitions]
+        return before(self, to, replace(message, lines=lines), now_ms)
+
+    around(patch, Acceptor, "on_vote", on_vote)
+    patch.setattr(acceptor, "has_lines", lambda ballot, lines: True)
+
+
+@breaks("an owner notes the heir's line on disk before it shows it anything")
+def _(patch: Any) -> None:
+    patch.setattr(Registers, "reply_after_all", lambda self, to, message: [Reply(to, message)])
+
+
+@breaks("what a giver knows of lines goes with the slot")
+def _(patch: Any) -> None:
+    def on_entrust(before: Any, *given: Any) -> Any:
+        with patch.context() as within:
+            within.setattr(PartitionMeta, "with_lines", lambda self, lines: self)
+            return before(*given)
+
+    around(patch, owner, "on_entrust", on_entrust)
+
+
+@breaks("a giver gives no votes while the last of them are copied")
+def _(patch: Any) -> None:
+    def votes_for(before: Any, self: Any, partition: int) -> bool:
+        closed, self.closed = self.closed, frozenset()
+        try:
+            return bool(before(self, partition))
+        finally:
+            self.closed = closed
+
+    around(patch, Acceptor, "votes_for", votes_for)
+
+
+@breaks("a receiver drops what it had of the partition")
+def _(patch: Any) -> None:
+    def on_entrust(before: Any, votes: Any, to: Any, page: Any, *rest: Any) -> Any:
+        return before(votes, to, replace(page, first=False), *rest)
+
+    around(patch, owner, "on_entrust", on_entrust)
+
+
+@breaks("a register that changes after it was sent is sent again")
+def _(patch: Any) -> None:
+    patch.setattr(Registers, "watch", lambda self, partition: dict.fromkeys(self.maps[partition]))
+
+
+@breaks("an answer shows only what a majority accepted under one ballot")
+def _(patch: Any) -> None:
+    def on_quorum(before: Any, self: Any, current: Any, out: Any) -> None:
+        if current.step is not PaxosPhase.ACCEPTING:
+            latest = max(current.votes.values(), key=lambda vote: vote.accepted)
+            current.votes = dict.fromkeys(current.votes, latest)
+        before(self, current, out)
+
+    around(patch, Proposer, "_on_quorum", on_quorum)
+
+
+@breaks("a content has the ids of what made it")
+def _(patch: Any) -> None:
+    patch.setattr(content, "_with_result", lambda changed, id_, answer: changed)
+
+
+@breaks("an id that may have been forgotten is not done again")
+def _(patch: Any) -> None:
+    around(patch, proposer, "pruned", lambda tidy, *given: tidy(*given)._replace(forgotten=NO_ID))
+
+
+@breaks("what its client has ended is not done again")
+def _(patch: Any) -> None:
+    patch.setattr(content, "_settled_ms", lambda done, id_: 0)
+
+
+@breaks("a refusal is remembered if others may have the operation")
+def _(patch: Any) -> None:
+    def apply(before: Any, held: Any, operation: Any) -> Any:
+        return before(held, operation._replace(again=False))
+
+    around(patch, proposer, "apply", apply)
+
+
+@breaks("a tombstone goes when all owners have it")
+def _(patch: Any) -> None:
+    patch.setattr(Garbage, "owners_needed", lambda self, copies: copies // 2 + 1)
+    patch.setattr(Remover, "_owners_to_forget", 2)
+
+
+@breaks("what is forgotten leaves its promise behind")
+def _(patch: Any) -> None:
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(NO_BALLOT, id_, version))
+
+
+@breaks("what is forgotten leaves its ids behind")
+def _(patch: Any) -> None:
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, NO_ID, version))
+
+
+@breaks("what is forgotten leaves its version behind")
+def _(patch: Any) -> None:
+    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, id_, 0))
+
+
+@breaks("a slot that was given has no votes here any more")
+def _(patch: Any) -> None:
+    patch.setattr(PartitionMeta, "given", lambda self, me, slots: self)
+
+
+@breaks("who lacks votes hands over none")
+def _(patch: Any) -> None:
+    def on_entrust(before: Any, *given: Any) -> Any:
+        with patch.context() as within:
+            within.setattr(PartitionMeta, "holds", lambda self, *slot: True)
+            return before(*given)
+
+    around(patch, owner, "on_entrust", on_entrust)
+
+
+@breaks("a lifetime is known by the operation that began it")
+def _(patch: Any) -> None:
+    around(patch, acceptor, "lifetime_of", lambda before, held: (before(held)[0], NO_ID))
+
+
+@breaks("an heir never begins again with a line in which it voted")
+def _(patch: Any) -> None:
+    class Sticky(dict[Any, Any]):
+        def pop(self, key: Any, default: Any = None) -> Any:
+            return self.get(key, default)
+
+    def begin(before: Any, self: Any, *given: Any) -> None:
+        before(self, *given)
+        self._begun = Sticky()
+
+    around(patch, VoteRecovery, "__init__", begin)

@@ -1,0 +1,26 @@
+"""Tests that a slot moves to a node without exact-key support only if the slot has no votes."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.exact.content import Content
+from dynamo_ray.core.exact.vote_transfer import VoteTransfer
+from dynamo_ray.core.messages.messages import Code, Refused
+from tests.core.exact.test_reserved import Disk
+
+KNOWS_NONE = Refused(Code.BAD_REQUEST, "no message is of kind 68")
+
+
+def taken(disk: Disk) -> tuple[bool, bool]:
+    gift = VoteTransfer(disk.owner.acceptor, 0, 1000)
+    page = gift.next(b"token", is_closed=True)
+    return gift.on_page_reply(page, KNOWS_NONE), gift.is_complete
+
+
+def test_slot_without_votes_may_go_to_a_node_of_an_old_release() -> None:
+    assert taken(Disk()) == (True, True)
+
+
+def test_slot_with_any_vote_may_not_go_to_a_node_of_an_old_release() -> None:
+    promised, accepted = Disk(), Disk()
+    assert promised.ask(1) and taken(promised) == (False, False)
+    assert accepted.ask(1, Content(b"value", 1).to_bytes()) and taken(accepted) == (False, False)

@@ -1,0 +1,243 @@
+"""Tests of ballots, lines and registers: encoding, ordering, and answers that wait for fsync."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
+from dynamo_ray.core.exact.ballots import (
+    LINE_BYTES,
+    NO_BALLOT,
+    Register,
+    accepted_in,
+    ballot_counter,
+    decode_register,
+    has_lines,
+    initial_lines,
+    line_of,
+    make_ballot,
+    merged_lines,
+    with_new_line,
+)
+from dynamo_ray.core.exact.content import Content
+from dynamo_ray.core.exact.metadata import (
+    META_KEY,
+    SEALED,
+    Floor,
+    PartitionMeta,
+    decode_floor,
+    decode_meta,
+    encode_held,
+)
+from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.exact.vote_transfer import on_entrust
+from dynamo_ray.core.membership.membership import LINE, Slot, View
+from dynamo_ray.core.messages.exact import Entrust, Inherited, Vote, Voted
+from dynamo_ray.core.messages.messages import Reply, Send
+from tests.core.exact.world import founded
+
+ME, OTHER = b"node0000", b"node0001"
+LINES = initial_lines(3)
+BALLOTS = st.binary(max_size=60)
+
+
+# ---- lines and ballots
+
+
+def test_a_new_line_is_greater_and_no_other_slot_changes() -> None:
+    lines = with_new_line(LINES, 1, b"12345678")
+    assert line_of(lines, 1) == b"\0\0\0\1" + b"12345678" > line_of(LINES, 1)
+    assert [line_of(lines, copy) for copy in (0, 2)] == [bytes(LINE_BYTES)] * 2
+    assert with_new_line(lines, 1, b"00000000") > lines
+
+
+def test_lines_are_merged_slot_by_slot() -> None:
+    one, other = with_new_line(LINES, 0, b"a" * 8), with_new_line(LINES, 2, b"b" * 8)
+    both = with_new_line(one, 2, b"b" * 8)
+    assert merged_lines(one, other) == merged_lines(other, one) == both
+    assert merged_lines(both, one) is both
+    assert merged_lines(both, b"") is both
+    assert merged_lines(b"", both) is both
+
+
+def test_ballot_of_later_lines_is_above_all_earlier_ballots() -> None:
+    later = with_new_line(LINES, 2, b"a" * 8)
+    high, low = make_ballot(LINES, 1 << 60, OTHER), make_ballot(later, 1, ME)
+    assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
+    assert (ballot_counter(high), ballot_counter(low), ballot_counter(NO_BALLOT)) == (1 << 60, 1, 0)
+    assert has_lines(low, later)
+    assert not has_lines(high, later)
+    assert not has_lines(NO_BALLOT, later)
+
+
+@given(BALLOTS, BALLOTS, st.binary(max_size=9))
+def test_a_register_is_read_as_it_was_written(
+    promised: bytes, accepted: bytes, rest: bytes
+) -> None:
+    written = Register(promised, accepted, rest).to_bytes()
+    assert decode_register(written) == (promised, accepted, rest)
+    assert accepted_in(written) == accepted
+
+
+# ---- the vote memory of a partition
+
+
+@given(BALLOTS, st.binary(min_size=16, max_size=16), st.integers(0, (1 << 64) - 1), BALLOTS)
+def test_vote_memory_of_a_partition_is_read_as_it_was_written(
+    promised: bytes, id_: bytes, version: int, held: bytes
+) -> None:
+    floor = Floor(promised, id_, version)
+    assert decode_floor(floor.to_bytes()) == floor
+    memory = PartitionMeta(LINES, held, floor)
+    assert decode_meta(memory.to_bytes()) == memory
+
+
+def test_merged_floor_has_the_greater_of_each_field() -> None:
+    one, other = Floor(b"b", b"1" * 16, 7), Floor(b"a", b"2" * 16, 5)
+    assert one.merged(other) == other.merged(one) == Floor(b"b", b"2" * 16, 7)
+    assert decode_floor(b"") == Floor()
+
+
+def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> PartitionMeta:
+    return PartitionMeta(LINES, encode_held(4, generation, line, how))
+
+
+@pytest.mark.parametrize(
+    ("before", "generation", "is_kept"),
+    [
+        (memory(2), 2, True),
+        (memory(2), 3, True),  # this node advanced the generation itself
+        (memory(2), 4, False),  # another node had the slot in between
+        (memory(2), LINE, False),  # the slot was inherited
+        (memory(3, SEALED), 3, True),
+        (memory(3, SEALED), 2, False),  # the slot has not arrived yet
+        (memory(3, SEALED), 4, False),  # the move failed, and the giver kept voting
+        (memory(2, line=b"x" * LINE_BYTES), 2, False),
+        (PartitionMeta(LINES), 0, False),
+    ],
+)
+def test_votes_are_kept_only_if_no_other_node_had_the_slot(
+    before: PartitionMeta, generation: int, is_kept: bool
+) -> None:
+    after = before.kept(4, generation, 1)
+    assert after.holds(4, generation, 1) == is_kept
+    assert is_kept or after is before
+
+
+def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
+    held = memory(2)
+    for known in ({4: Slot(3, OTHER)}, {4: Slot(2, OTHER)}):
+        assert held.given(ME, known) == PartitionMeta(LINES)
+    for known in ({}, {4: Slot(3, ME)}, {4: Slot(1, OTHER)}, {5: Slot(3, OTHER)}):
+        assert held.given(ME, known) is held
+
+
+def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
+    """If the giver knows an heir's newer line, the receiver must not vote in that line too."""
+    held = encode_held(0, 0, line_of(LINES, 0))
+    sealed = encode_held(0, 1, line_of(LINES, 0), SEALED)
+    for lines, taken in ((LINES, sealed), (with_new_line(LINES, 0, b"an heir."), b"")):
+        receiver = Acceptor(b"node0003", Registers([{}]), 3)
+        receiver.on_placement(founded(3, 2, 1, 100))
+        page = Entrust(0, b"token", True, [], [], PartitionMeta(lines, held).to_bytes())
+        on_entrust(receiver, "giver", page, 0, 1, 3)
+        assert receiver.memory(0).lines == lines
+        assert receiver.memory(0).held == taken
+
+
+# ---- waiting for fsync
+
+
+def test_answer_waits_only_for_the_fsync_of_the_data_that_it_shows() -> None:
+    registers = Registers([{}])
+    first, second = registers.put([(0, b"a", b"1")]), registers.put([(0, b"b", b"2")])
+    assert registers.reply("a", "A", [(0, b"a")]) == []
+    assert registers.reply("b", "B", [(0, b"a"), (0, b"b")]) == []
+    assert registers.reply("c", "C", [(0, b"c")]) == [Reply("c", "C")]
+    assert registers.reply_after_all("d", "D") == []
+    assert registers.on_synced(first.position) == [Reply("a", "A")]
+    assert registers.on_synced(second.position) == [Reply("b", "B"), Reply("d", "D")]
+    assert registers.reply("a", "A", [(0, b"a")]) == [Reply("a", "A")]
+
+
+def test_changes_of_a_failed_append_are_undone() -> None:
+    registers = Registers([{b"a": b"0"}, {}])
+    synced = registers.put([(0, b"a", b"1")])
+    registers.on_synced(synced.position)
+    registers.put([(0, b"a", b"2"), (1, b"b", b"2")])
+    registers.put([(0, b"a", None), (1, b"b", b"3")])
+    watched = registers.watch(0)
+    assert registers.reply("to", "done", [(0, b"a")]) == []
+    waited, touched = registers.on_failed(cut_back=True)
+    assert registers.maps == [{b"a": b"1"}, {}]
+    assert sorted(touched) == [0, 1]
+    assert waited == [Reply("to", "done")]
+    assert list(watched) == [b"a"]  # watchers learn of the rollback
+    assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
+
+
+def test_unlogged_promise_is_refused_while_the_log_is_uncertain() -> None:
+    registers = Registers([{}])
+    assert registers.promise((0, b"a"), b"1")
+    registers.put([(0, b"b", b"1")])
+    registers.on_failed(cut_back=False)
+    assert not registers.promise((0, b"b"), b"2")
+    registers.on_synced(registers.put([(0, b"b", b"2")]).position)
+    assert registers.promise((0, b"b"), b"3")
+
+
+# ---- votes
+
+
+def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Voted:
+    """Send one prepare or accept under the acceptor's own lines, and return its answer."""
+    lines = acceptor.memory(0).lines
+    vote = Vote([b"k"], [0], [lines], [ballot], [content], [b""], [b""])
+    effects: list[Any] = acceptor.on_vote("proposer", vote, 0)
+    effects += acceptor.registers.on_synced(1 << 60)
+    (reply,) = [effect for effect in effects if isinstance(effect, Reply)]
+    assert isinstance(reply.message, Voted)
+    return reply.message
+
+
+def test_ballot_made_under_earlier_lines_is_refused() -> None:
+    """The heir that begins a new line does not know the promises made under the old line."""
+    acceptor = Acceptor(ME, Registers([{}]), 3)
+    acceptor.on_placement(founded(3, 2, 1, 100))
+    acceptor.begin_founding()
+    acceptor.record_founding()
+    new = Content(b"new", 1).to_bytes()
+    old = make_ballot(acceptor.memory(0).lines, 5, OTHER)
+    assert voted(acceptor, old).done == [True]
+    rows = acceptor.merge_lines(0, with_new_line(LINES, 2, b"a" * 8))
+    acceptor.registers.put(rows)
+    assert [row[1] for row in rows] == [META_KEY]
+    assert voted(acceptor, old, new).done == [False]
+    assert voted(acceptor, make_ballot(acceptor.memory(0).lines, 1, OTHER), new).done == [True]
+
+
+# ---- heirs
+
+
+def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
+    """A stale last page must not make an owner count as fully copied in the new attempt."""
+    known = founded(3, 2, 1, 100)
+    acceptor = Acceptor(ME, Registers([{}]), 3)
+    acceptor.on_placement(known)
+    heirs = VoteRecovery(ME, acceptor, known.ring, 100)
+    heirs.on_incarnation(b"12345678")
+    early = [effect for effect in heirs.on_tick(0, frozenset()) if isinstance(effect, Send)]
+    heirs.on_ring(known.learn(View(ends={early[-1].node: b"node0003"})).ring)
+    again = [effect for effect in heirs.on_tick(100, frozenset()) if isinstance(effect, Send)]
+    page = Inherited([], [], PartitionMeta(acceptor.memory(0).lines).to_bytes(), b"", True)
+    for send in early:
+        heirs.on_peer(send.node, send.message, page, 200)
+    assert not acceptor.votes_for(0)
+    for send in again:
+        heirs.on_peer(send.node, send.message, page, 200)
+    assert acceptor.votes_for(0)

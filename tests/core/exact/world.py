@@ -1,0 +1,939 @@
+"""A small simulator for the exact-key state machines, with a network, disks, clients and faults.
+
+To print the events of a run, use `python -m tests.core.exact.world SEED [N]`.
+
+All randomness comes from one generator, so a seed reproduces its run. Time is virtual and in ms.
+The state machines are the real ones (core/exact/). The rest is minimal: nodes that host them,
+clients that contact owners as a coordinator would, and gossip.
+
+Logged records survive a kill, and fsynced records survive a power loss. In both cases some pending
+records may survive too. A connection delivers messages in order, and a lost message ends it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import random
+import sys
+from collections import Counter, deque
+from functools import cache
+from typing import Any
+from unittest.mock import patch
+
+from dynamo_ray.core.client.ids import IdGenerator
+from dynamo_ray.core.exact import content, gc
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.exact.vote_transfer import VoteTransfer
+from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.membership import Slot, View, merge_views
+from dynamo_ray.core.membership.ring import Member, partition_of
+from dynamo_ray.core.membership.slots import Placement, placed
+from dynamo_ray.core.messages.exact import (
+    End,
+    Entrust,
+    Entrusted,
+    ExactDone,
+    Kind,
+    Operate,
+    Vote,
+    Voted,
+)
+from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send, Wake
+from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.settings import Limits, Settings
+from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history
+
+TICK_MS = 200
+PEER_MS = 400  # timeout of a request between nodes
+TIMEOUT_MS = 1000  # timeout of a client operation
+ID_RETENTION_MS = 400  # retention of ids and tombstones (a minute in production)
+EPOCH_MS = 1_000_000  # wall time at the start of a run
+OTHER = Refused(Code.OTHER_EPOCH, "other owners are known here")
+NO_OFFER = Refused(Code.NOT_READY, "no such offer")
+
+
+@cache
+def founded(n: int, spares: int, partitions: int, page_bytes: int) -> Placement:
+    """Return the placement of a new cluster with `n` owners and `spares` nodes without slots."""
+    settings = Settings(n, 1, 1, partitions, limits=Limits(batch_bytes=4 * page_bytes))
+    nodes = [(b"node%04d" % i, f"n{i}", float(i < n)) for i in range(n + spares)]
+    members = tuple(Member(node, name, weight=weight) for node, name, weight in nodes)
+    return placed(Charter(b"c" * 16, "exact", settings, members), View())
+
+
+class Process:
+    """A simulated process that receives messages and can be paused or stopped."""
+
+    def __init__(self, world: World, name: str) -> None:
+        self.world, self.name = world, name
+        self.life, self.is_up, self.paused_until = 0, True, 0.0
+
+    def later(self, delay: float, what: Any, *args: Any) -> None:
+        """Call `what` after `delay` ms, unless the process has stopped by then."""
+        self.world.schedule(delay, self, self.life, what, args)
+
+
+class Node(Process):
+    """A simulated storage node: the exact-key state machine with its log, view and slot moves."""
+
+    def __init__(self, world: World, node: bytes, placement: Placement) -> None:
+        super().__init__(world, placement.charter.members[int(node[4:])].name)
+        self.node = node
+        self.founded = placement
+        self.saved = placement  # the placement as stored on disk
+        self.disk: list[dict[bytes, bytes]] = [{} for _ in range(placement.ring.partitions)]
+        self.granted: dict[int, tuple[int, int]] = {}
+        self.is_new, self.unsure = True, set[int]()
+        self.is_disk_bad = False
+        self.start()
+
+    def start(self) -> None:
+        self.is_up, world = True, self.world
+        rng = world.rng
+        self.rate, self.offset = rng.uniform(0.991, 1.009), rng.randrange(10_000) - world.now
+        self.placement = self.saved
+        self.log: deque[PersistVotes] = deque()  # appended, but not yet fsynced
+        self.is_syncing = self.is_log_shut = False
+        self.asked: dict[int, tuple[bytes, Any]] = {}
+        self.sessions: dict[int, tuple[int, int, bytes]] = {}
+        self.moves: dict[int, Move] = {}
+        settings = self.placement.charter.settings
+        self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
+        self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
+        self.is_new, self.owner.compactor.is_enabled = False, True
+        self.owner.on_incarnation(world.unique(8))
+        self.later(rng.uniform(1, TICK_MS), self.tick)
+
+    @property
+    def now_ms(self) -> int:
+        """The time on this node's own clock, which drifts slightly."""
+        return int(self.offset + self.world.now * self.rate) + 20_000
+
+    def do(self, effects: list[Any]) -> None:
+        """Perform the state machine's effects, and schedule an fsync if the log needs one."""
+        for effect in effects:
+            if isinstance(effect, PersistVotes):
+                self.log.append(effect)
+            elif isinstance(effect, Send):
+                self.ask(effect.node, effect.message)
+            elif isinstance(effect, Reply):
+                self.world.answer(self, effect.to, effect.message)
+            elif isinstance(effect, Wake):
+                self.later(effect.after_ms, self.wake)
+        if self.log and not self.is_syncing:
+            self.is_syncing = True
+            self.later(self.world.disk_delay(self), self.sync, self.log[-1].position)
+
+    # ---- the disk
+
+    def sync(self, position: int) -> None:
+        """Fsync the log up to `position`, or report a failure if the disk is faulty."""
+        self.is_syncing = False
+        if self.is_disk_bad or self.is_log_shut:
+            is_cut_back = not self.is_log_shut and self.world.rng.random() < 0.5
+            self.is_log_shut = self.is_log_shut or not is_cut_back
+            if is_cut_back:
+                self.log.clear()
+            self.left, self.log = list(self.log), deque()
+            self.do(self.owner.on_failed(is_cut_back))
+            return
+        while self.log and self.log[0].position <= position:
+            self.keep(self.log.popleft())
+        self.do(self.owner.on_synced(position))
+
+    def keep(self, record: PersistVotes) -> None:
+        """Write a record to disk. A vote memory record also clears its partition's doubt."""
+        for partition, key, state in zip(
+            record.partitions, record.keys, record.states, strict=True
+        ):
+            if key == META_KEY:
+                self.unsure.discard(partition)
+            if state is None:
+                self.disk[partition].pop(key, None)
+            else:
+                self.disk[partition][key] = state
+
+    def stop(self, kept: int) -> None:
+        """Stop the node. The first `kept` records that were not fsynced still reach the disk."""
+        self.life += 1
+        self.is_up = False
+        for record in list(self.log)[:kept]:
+            self.keep(record)
+
+    # ---- requests
+
+    def ask(self, node: bytes, message: Any) -> None:
+        self.world.ask(self, node, message, self.on_peer)
+
+    def on_peer(self, node: bytes, request: Any, reply: Any) -> None:
+        """Handle the reply to a request, which is None after a timeout."""
+        if isinstance(request, Offer | Seal | Entrust):
+            move = self.moves.get(request.partition)
+            if move is not None:
+                move.on_reply(request, reply)
+        else:
+            self.do(self.owner.on_peer(node, request, reply, self.now_ms))
+
+    def on_request(self, to: Any, message: Any, epoch: bytes, left_ms: float) -> None:
+        """Handle an incoming request, or refuse it if its epoch differs (rule same-ring)."""
+        if isinstance(message, Offer | Seal | Entrust):
+            self.on_handover(to, message)
+            return
+        if epoch != self.world.epoch(self.placement, message):
+            self.world.answer(self, to, OTHER)
+            self.world.exchange(self, to[0])
+            return
+        now_ms = self.now_ms
+        self.do(self.owner.on_request(to, message, now_ms + int(left_ms), now_ms))
+
+    def wake(self) -> None:
+        self.do(self.owner.on_wake(self.now_ms))
+
+    def tick(self) -> None:
+        """Do the periodic work: tick the state machine, gossip, and start slot moves."""
+        world = self.world
+        away = frozenset(n.node for n in world.nodes if not n.is_up)
+        self.do(self.owner.on_tick(self.now_ms, world.wall_ms, away))
+        world.gossip(self, world.rng.choice(world.members))
+        if (
+            self.placement.view.slots
+            or self.placement.view.transfer_requests
+            or self.placement.view.ends
+        ):
+            self.look_after_slots()
+        self.later(TICK_MS, self.tick)
+
+    # ---- membership
+
+    def learn(self, view: View) -> None:
+        """Merge `view` into this node's view, and save the result to disk after a delay."""
+        placement = self.placement.learn(view)
+        if placement is self.placement:
+            return
+        self.placement = placement
+        for partition, (slot, generation) in list(self.granted.items()):
+            if placement.view.generation(slot) >= generation:
+                del self.granted[partition]
+        self.do(self.owner.on_placement(placement))
+        for move in list(self.moves.values()):
+            if not move.is_publishing and not move.is_requested:
+                move.end()
+        self.later(self.world.rng.uniform(1, 300), self.save)
+
+    def save(self) -> None:
+        self.saved = self.placement
+
+    def publish(self, slots: dict[int, Slot], then: Any) -> None:
+        """Write new slot owners to disk, then add them to the view and call `then`."""
+        self.later(self.world.disk_delay(self), self.published, slots, then)
+
+    def published(self, slots: dict[int, Slot], then: Any) -> None:
+        if self.is_disk_bad:
+            then(False)
+            return
+        view = View(slots=slots)
+        self.saved = self.placement.learn(view)
+        self.world.note(f"{self.name} publishes {self.world.format_slots(slots)}")
+        self.learn(view)
+        then(True)
+        for member in self.world.members:
+            self.world.gossip(self, member)
+
+    def look_after_slots(self) -> None:
+        """Publish inherited slots and cancelled moves, and start the requested moves."""
+        placement = self.placement
+        due = dict(placement.cancellations(self.node))
+        for slot, own in placement.inherited(self.node).items():
+            if placement.view.slots.get(slot) != own:
+                due[slot] = own
+        if due and self.world.rng.random() < 0.5:
+            self.publish(due, lambda is_durable: None)
+        for slot, transfer_request in placement.requested(self.node).items():
+            partition = slot // placement.ring.copies
+            if slot not in due and partition not in self.moves:
+                self.moves[partition] = Move(self, partition, slot, transfer_request)
+
+    # ---- receiving slots
+
+    def on_handover(self, to: Any, message: Any) -> None:
+        """Handle a message of an incoming slot move, as repair/receive.py does."""
+        partition = message.partition
+        session = self.sessions.get(partition)
+        if partition in self.placement.owned(self.node):
+            self.world.answer(self, to, NO_OFFER)
+        elif isinstance(message, Offer):
+            if self.granted.get(partition, (message.slot, 0))[0] != message.slot:
+                self.world.answer(self, to, NO_OFFER)
+                return
+            token = self.world.unique(8)
+            self.sessions[partition] = message.slot, message.generation, token
+            self.world.answer(self, to, Offered(token))
+        elif session is None or session[2] != message.token:
+            self.world.answer(self, to, NO_OFFER)
+        elif isinstance(message, Entrust):
+            self.do(self.owner.on_entrust(to, message, *session[:2]))
+        else:
+            self.granted[partition] = session[:2]
+            self.later(self.world.disk_delay(self), self.world.answer, self, to, Sealed())
+
+
+class Move:
+    """The giver's side of one slot move, simplified from repair/handover.py."""
+
+    def __init__(self, giver: Node, partition: int, slot: int, transfer_request: Any) -> None:
+        self.giver, self.partition, self.slot, self.transfer_request = (
+            giver,
+            partition,
+            slot,
+            transfer_request,
+        )
+        self.token = b""
+        self.gift: VoteTransfer | None = None
+        self.is_closed = self.is_publishing = False
+        self.since = giver.world.now
+        self.ask(Offer(partition, slot, transfer_request.generation + 1))
+
+    @property
+    def is_requested(self) -> bool:
+        return (
+            self.giver.placement.requested(self.giver.node).get(self.slot) == self.transfer_request
+        )
+
+    def ask(self, question: Any) -> None:
+        self.giver.ask(self.transfer_request.receiver, question)
+
+    def on_reply(self, request: Any, reply: Any) -> None:
+        """Handle the receiver's reply by taking the next step of the move, or by ending it."""
+        giver = self.giver
+        if self.is_publishing or getattr(request, "token", self.token) != self.token:
+            return
+        if isinstance(reply, Offered):
+            self.token = reply.token
+            page_bytes = giver.placement.charter.settings.limits.batch_bytes // 4
+            self.gift = VoteTransfer(giver.owner.acceptor, self.partition, page_bytes)
+            self.ask(self.gift.next(self.token, False))
+        elif isinstance(reply, Entrusted) and self.gift is not None:
+            self.gift.on_page_reply(request, reply)
+            if self.gift.is_complete:
+                self.ask(
+                    Seal(
+                        self.partition, self.slot, self.transfer_request.generation + 1, self.token
+                    )
+                )
+                return
+            if self.gift.is_caught_up:
+                self.close()
+            self.ask(self.gift.next(self.token, self.is_closed))
+        elif isinstance(reply, Sealed):
+            self.is_publishing = True
+            giver.world.count["sealed"] += 1
+            slot = Slot(self.transfer_request.generation + 1, self.transfer_request.receiver)
+            giver.publish({self.slot: slot}, self.on_published)
+        else:
+            self.end()
+
+    def close(self) -> None:
+        """Stop voting for the partition at the giver."""
+        if not self.is_closed:
+            self.is_closed = True
+            self.giver.owner.acceptor.closed |= {self.partition}
+
+    def on_published(self, is_durable: bool) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """End the move after success or failure, and reopen the partition."""
+        if self.gift is not None:
+            self.gift.end()
+        self.giver.owner.acceptor.closed -= {self.partition}
+        if self.giver.moves.get(self.partition) is self:
+            del self.giver.moves[self.partition]
+
+
+class Client(Process):
+    """A client that runs random operations in sequence and contacts owners like a coordinator."""
+
+    def __init__(self, world: World, number: int) -> None:
+        super().__init__(world, f"c{number}")
+        self.number, self.placement = number, world.founded
+        self.left, self.clock = world.operations, IdGenerator(b"c%04d" % number)
+        self.begun: list[bytes] = []
+        self.skew = world.rng.choice([0, 0, 0, -300, 300])
+        self.seen: dict[bytes, int] = {}
+        self.is_done, self.missed = False, 0
+        self.later(world.rng.uniform(0, 100), self.next)
+
+    def learn(self, view: View) -> None:
+        self.placement = self.placement.learn(view)
+
+    def next(self) -> None:
+        """Start the next random operation, or finish if none is left."""
+        world, rng = self.world, self.world.rng
+        if not self.left:
+            self.is_done = True
+            return
+        self.left -= 1
+        key = rng.choice(world.keys)
+        kind = rng.choices([Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD], world.weights)[0]
+        value = b"%d" % world.number() if kind is Kind.PUT else b"1" if kind is Kind.ADD else None
+        condition = None
+        if kind in (Kind.PUT, Kind.DELETE) and rng.random() < 0.7:
+            condition = 0 if rng.random() < 0.4 else self.seen.get(key, 0)
+        ttl = rng.choice([100, 600]) if kind is Kind.PUT and world.has_ttls else 0
+        if rng.random() < 0.7:
+            ttl = 0
+        self.row = key, kind, value, condition, ttl
+        self.operation = [world.now, None, NoResult.UNKNOWN, None, None]
+        world.history[key].append((self, self.row, self.operation))
+        self.id = self.new_id() if kind is not Kind.GET else b""
+        self.until, self.tries, self.is_open = world.now + TIMEOUT_MS, 0, False
+        self.attempt()
+
+    @property
+    def wall_ms(self) -> int:
+        return self.world.wall_ms + self.skew
+
+    def new_id(self) -> bytes:
+        """Mark the previous operation as finished, and return a new operation id."""
+        self.clock.end(self.begun)
+        self.begun = self.clock.begin(self.wall_ms, 1)
+        return self.begun[0]
+
+    def attempt(self) -> None:
+        """Send the operation to the next running owner, or give up at the deadline."""
+        world = self.world
+        left_ms = self.until - world.now
+        if left_ms < 5:
+            self.end(NoResult.UNKNOWN if self.is_open else NoResult.NOT_DONE)
+            return
+        key, kind, value, condition, ttl = self.row
+        partition = partition_of(key, self.placement.ring.partitions)
+        owners = self.placement.ring.owners(partition)
+        up = [owner for owner in owners if world.node(owner).is_up] or owners
+        owner = up[self.tries % len(up)]
+        self.tries += 1
+        again = self.is_open
+        asked = [key], [partition], [kind], [value], [condition], [ttl], [self.id]
+        self.sent = Operate(*asked, self.clock.settled_ms, again)
+        world.ask(self, owner, self.sent, self.on_reply, min(left_ms, world.patience), left_ms)
+
+    def on_reply(self, node: bytes, request: Operate, reply: Any) -> None:
+        """Handle an owner's reply by finishing or retrying the operation."""
+        world = self.world
+        if reply is None:
+            self.is_open = self.is_open or bool(self.id)
+            self.attempt()
+            return
+        if isinstance(reply, Refused):
+            self.later(world.rng.uniform(1, 30), self.attempt)
+            return
+        assert isinstance(reply, ExactDone)
+        self.clock.learn(reply.clock, self.wall_ms)
+        if reply.failures:
+            code = reply.failures[0].code
+            if code == Code.EXPIRED:
+                if self.is_open:
+                    self.end(NoResult.UNKNOWN)
+                    return
+                world.count["too late"] += 1
+                self.id = self.new_id()
+            elif code == Code.UNKNOWN:
+                self.is_open = bool(self.id)
+            self.later(world.rng.uniform(1, 30), self.attempt)
+            return
+        end = End(reply.ends[0])
+        if end is not End.DONE and self.is_open and not request.again:
+            self.attempt()
+            return
+        self.seen[self.row[0]] = reply.versions[0]
+        self.end(end, reply.versions[0], reply.values[0])
+
+    def end(self, end: Any, version: int | None = None, shown: bytes | None = None) -> None:
+        """Record the operation's outcome in the history, and schedule the next operation."""
+        self.operation[1:] = [self.world.now, end, version, shown]
+        self.world.note(f"{self.name} {format_operation(self.row)}: {end} {version} {shown}")
+        self.world.count["unanswered" if isinstance(end, NoResult) else "answered"] += 1
+        self.missed = self.missed + 1 if isinstance(end, NoResult) else 0
+        if self.missed == 3:
+            self.left = 0
+        self.later(self.world.rng.choice(self.world.pauses_ms), self.next)
+
+
+def format_operation(row: Any) -> str:
+    key, kind, value, condition, ttl = row
+    text = f"{kind.name.lower()} {key.decode()} {'' if value is None else value.decode()}"
+    if condition is not None:
+        text += f" if {condition}"
+    return text + (f" for {ttl}" if ttl else "")
+
+
+class World:
+    """One random run: virtual time, the network, nodes, clients and faults."""
+
+    weights = 3, 4, 1.5, 3  # of gets, puts, deletes and additions
+    pauses_ms = 0, 1, 20, 100  # between a client's operations
+
+    def __init__(
+        self, seed: int, n: int = 3, tells: bool = False, kinds: Any = None, faults: int = 12
+    ) -> None:
+        self.rng = rng = random.Random(seed)
+        self.now, self.events, self.last = 0.0, list[Any](), 0
+        self.story = list[str]() if tells else None
+        self.count: Counter[str] = Counter()
+        self.apart: frozenset[Any] = frozenset()
+        self.answers = set[int]()
+        self.lines: dict[Any, list[float]] = {}  # last arrival time per connection
+        self.loss = rng.choice([0, 0, 0.03, 0.1])
+        self.slow = rng.choice([0, 0.02, 0.1])
+        self.disk_ms = rng.choice([0.3, 0.3, 3, 30])
+        self.patience = rng.choice([60, 300, 2000])
+        self.has_ttls = rng.random() < 0.2
+        self.talks = rng.choice([1, 1, 0.3, 0.05])
+        rng.random()
+        self.checks_epochs = True  # if False, two owners of one slot may both be asked
+        self.operations = rng.choice([4, 8, 12])
+        self.copies = n
+        self.replaced: set[bytes] = set()
+        partitions = rng.choice([1, 1, 2])
+        spares = rng.choice([1, 2])
+        self.founded = founded(n, spares, partitions, rng.choice([1, 150, 10_000]))
+        self.keys = [b"k", b"l", b"m", b"n"][: rng.choice([1, 1, 2, 4])]
+        self.history: dict[bytes, list[Any]] = {key: [] for key in self.keys}
+        self.nodes = list[Node]()
+        self.members: list[Any] = []
+        for member in self.founded.charter.members:
+            self.nodes.append(Node(self, member.node, self.founded))
+        self.clients = [Client(self, number) for number in range(rng.choice([1, 2, 3, 4]))]
+        self.members = [*self.nodes, *self.clients]
+        if kinds is None:
+            kinds = rng.choice(PROFILES).split() if rng.random() < 0.7 else rng.sample(FAULTS, 3)
+        if n == 1:  # the only copy must not be lost
+            kinds = [kind for kind in kinds if kind not in ("disk", "damage", "replace")] or [
+                "kill"
+            ]
+        self.ends_at = rng.choice([300, 800, 2000])
+        for _ in range(rng.randint(0, faults)):
+            what = getattr(self, "fault_" + rng.choice(kinds))
+            self.schedule(rng.uniform(5, self.ends_at), None, 0, what, ())
+
+    # ---- helpers
+
+    def node(self, node: bytes) -> Node:
+        return self.nodes[int(node[4:])]
+
+    def number(self) -> int:
+        self.last += 1
+        return self.last
+
+    def unique(self, size: int) -> bytes:
+        return self.number().to_bytes(size, "big")
+
+    @property
+    def wall_ms(self) -> int:
+        return EPOCH_MS + int(self.now)
+
+    def disk_delay(self, node: Node) -> float:
+        return self.disk_ms * self.rng.uniform(0.5, 2)
+
+    def note(self, line: str) -> None:
+        if self.story is not None:
+            self.story.append(f"{self.now:7.1f}  {line}")
+
+    def format_slots(self, slots: dict[int, Slot]) -> str:
+        return ", ".join(
+            f"slot {slot} is {self.node(own.owner).name}'s in {own.generation:#x}"
+            for slot, own in slots.items()
+        )
+
+    def schedule(self, delay: float, process: Any, life: int | None, what: Any, args: Any) -> None:
+        self.last += 1
+        heapq.heappush(self.events, (self.now + delay, self.last, process, life, what, args))
+
+    # ---- the network
+
+    def epoch(self, placement: Placement, message: Any) -> bytes:
+        """Return the epoch of the message's partition, or b"" if epoch checks are disabled."""
+        if not self.checks_epochs:
+            return b""
+        partitions = getattr(message, "partitions", None) or [message.partition]
+        return placement.ring.epoch_of(partitions[0])
+
+    def carry(self, source: Any, target: Any, what: Any, *args: Any) -> None:
+        """Send one message with a random delay. If it is lost, the connection is reset."""
+        rng = self.rng
+        line = self.lines.setdefault((source, target), [0.0])
+        if (source in self.apart) != (target in self.apart) or rng.random() < self.loss:
+            self.lines[source, target] = [0.0]
+            return
+        delay = rng.uniform(0.2, 2)
+        if rng.random() < self.slow:
+            delay *= rng.choice([20, 300])
+        line[0] = max(line[0] + 0.001, self.now + delay)
+        self.schedule(line[0] - self.now, target, None, what, args)
+
+    def ask(
+        self,
+        source: Any,
+        node: bytes,
+        message: Any,
+        then: Any,
+        wait: float = PEER_MS,
+        left: float = 0,
+    ) -> None:
+        """Send a request, and call `then` with its answer, or with None after `wait` ms."""
+        call = self.number()
+        calls = source.__dict__.setdefault("calls", {})
+        calls[call] = node, message, then
+        source.later(wait, self.hang_up, source, call)
+        epoch = (
+            b""
+            if isinstance(message, Offer | Seal | Entrust)
+            else self.epoch(source.placement, message)
+        )
+        to, target = (source, source.life, call), self.node(node)
+        if self.story is not None:
+            self.note(f"{source.name} > {target.name}: {brief(message)}")
+        self.carry(source, target, target.on_request, to, message, epoch, left)
+
+    def hang_up(self, source: Any, call: int) -> None:
+        if call in source.calls:
+            node, message, then = source.calls.pop(call)
+            then(node, message, None)
+
+    def answer(self, node: Node, to: Any, message: Any) -> None:
+        """Send the answer to a request. It is dropped if the requester has restarted since."""
+        source, life, call = to
+        assert call not in self.answers, f"{node.name} answered twice: {brief(message)}"
+        self.answers.add(call)
+        if self.story is not None:
+            self.note(f"{source.name} < {node.name}: {brief(message)}")
+        self.carry(node, source, self.answered, source, life, call, message)
+
+    def answered(self, source: Any, life: int, call: int, message: Any) -> None:
+        if source.life == life and call in source.calls:
+            node, request, then = source.calls.pop(call)
+            then(node, request, message)
+
+    def gossip(self, node: Any, other: Any) -> None:
+        """Exchange views between two members, with this run's gossip probability."""
+        if self.talks == 1 or self.rng.random() < self.talks:
+            self.exchange(node, other)
+
+    def exchange(self, node: Any, other: Any) -> None:
+        if other is not node and other.placement.view is not node.placement.view:
+            self.carry(node, other, other.learn, node.placement.view)
+            self.carry(other, node, node.learn, other.placement.view)
+
+    # ---- running
+
+    def run(self) -> str:
+        """Run the clients with faults and then without. Return the violation found, or ""."""
+        with (
+            patch.object(content, "ID_RETENTION_MS", ID_RETENTION_MS),
+            patch.object(gc, "ID_RETENTION_MS", ID_RETENTION_MS),
+        ):
+            return self.run_through()
+
+    def run_through(self) -> str:
+        self.schedule(self.ends_at, None, 0, self.end_phase, ())
+        self.go_on()
+        self.heal()
+        still = max(one.paused_until for one in self.members) - self.now
+        self.schedule(max(still, 0) + 50, None, 0, self.end_phase, ())
+        self.go_on()
+        until = self.now + 4000
+        while self.now < until and not self.is_calm():
+            self.schedule(200, None, 0, self.end_phase, ())
+            self.go_on()
+        if lacking := self.lacking():
+            self.count["lost"] += lacking == "lost"
+            return self.judged() or lacking.removeprefix("lost")
+        for client in self.clients:
+            client.left, client.is_done = 2, False
+            client.later(1, client.next)
+        begun = self.now
+        self.schedule(1, None, 0, self.end_phase, ())
+        self.go_on()
+        return self.judged() or self.unanswered(begun)
+
+    def end_phase(self) -> None:
+        """End the current phase as soon as all clients are done."""
+        self.is_ending = True
+
+    def is_calm(self) -> bool:
+        """Return whether all owners vote, all views are equal, and no slot is moving."""
+        ring = self.founded.learn(self.view).ring
+        if any(len(self.sure(ring, one)) < ring.copies for one in range(ring.partitions)):
+            return False
+        views = [one.placement.view for one in self.members if one.is_up]
+        return all(view == views[0] for view in views) and not any(n.moves for n in self.nodes)
+
+    def sure(self, ring: Any, partition: int) -> list[str]:
+        """Return the names of the partition's owners that are running and able to vote."""
+        owners = [self.node(owner) for owner in ring.owners(partition)]
+        return [n.name for n in owners if n.is_up and n.owner.acceptor.votes_for(partition)]
+
+    def go_on(self) -> None:
+        """Process events until the phase has ended and all clients are done."""
+        self.is_ending = False
+        while not (self.is_ending and all(one.is_done for one in self.clients)):
+            self.now, _, process, life, what, args = event = heapq.heappop(self.events)
+            if process is not None:
+                if (life is not None and life != process.life) or not process.is_up:
+                    continue
+                if process.paused_until > self.now:
+                    heapq.heappush(self.events, (process.paused_until, *event[1:]))
+                    continue
+            what(*args)
+
+    def heal(self) -> None:
+        """End all faults, and restart the stopped nodes that were not replaced."""
+        self.note("all is well from now on")
+        self.apart, self.loss, self.slow, self.disk_ms = frozenset(), 0, 0, 0.3
+        self.patience, self.talks = TIMEOUT_MS, 1
+        view = self.view
+        for node in self.nodes:
+            node.is_disk_bad = False
+            if node.is_log_shut and node.is_up:
+                node.stop(0)
+            if not node.is_up and node.node not in view.ends:
+                node.start()
+
+    @property
+    def view(self) -> View:
+        """The merge of the views of all nodes."""
+        view = View()
+        for node in self.nodes:
+            view = merge_views(view, node.placement.view if node.is_up else node.saved.view)
+        return view
+
+    def judged(self) -> str:
+        """Check each key's history for linearizability. Return the first violation, or ""."""
+        for key, history in self.history.items():
+            judgement = check_history(
+                Operation(
+                    client.name, kind, called, answered, value, condition, ttl, end, version, shown
+                )
+                for client, (_, kind, value, condition, ttl), (
+                    called,
+                    answered,
+                    end,
+                    version,
+                    shown,
+                ) in history
+            )
+            if judgement.finding is Finding.WRONG:
+                return f"{key!r}: {judgement.text}"
+            self.count["undecided"] += judgement.finding is Finding.UNDECIDED
+        return ""
+
+    def lacking(self) -> str:
+        """Describe the owners that still cannot vote after all faults have ended.
+
+        Return "lost" if too few voting owners remain for recovery, and "" if nothing is stuck.
+        """
+        ring = self.founded.learn(self.view).ring
+        for partition in range(ring.partitions):
+            sure = self.sure(ring, partition)
+            if len(sure) < ring.copies - ring.copies // 2 and ring.copies > 1:
+                return "lost"
+            if len(sure) < ring.copies and not any(partition in n.moves for n in self.nodes):
+                owners = [self.node(owner).name for owner in ring.owners(partition)]
+                return f"stuck: only {sure} of {owners} vote"
+        return ""
+
+    def unanswered(self, begun: float) -> str:
+        """Describe an operation started at or after `begun` that got no answer, or return ""."""
+        for history in self.history.values():
+            for client, row, (called, _, end, _, _) in history:
+                if called >= begun and isinstance(end, NoResult):
+                    return f"stuck: {client.name} has no answer to {format_operation(row)}"
+        return ""
+
+    # ---- faults and operator actions
+
+    def stop(self, node: Node, kept: int, for_ms: float | None = None) -> None:
+        node.stop(kept)
+        if for_ms is None:
+            for_ms = self.rng.uniform(1, self.rng.choice([20, 500]))
+        self.schedule(for_ms, None, 0, self.start_again, (node, node.life))
+
+    def start_again(self, node: Node, life: int) -> None:
+        if node.life == life and not node.is_up:
+            self.note(f"{node.name} starts")
+            node.start()
+
+    def one_that_runs(self) -> Node | None:
+        node = self.rng.choice(self.nodes)
+        return node if node.is_up else None
+
+    def fault_kill(self) -> None:
+        """Kill a random node, keeping a random prefix of its unsynced records."""
+        if node := self.one_that_runs():
+            self.note(f"{node.name} is killed")
+            self.stop(node, self.rng.randint(0, len(node.log)))
+
+    def fault_power(self) -> None:
+        if node := self.one_that_runs():
+            self.note(f"{node.name} loses its power")
+            self.stop(node, 0)
+
+    def fault_all_power(self) -> None:
+        self.note("all lose their power")
+        for node in self.nodes:
+            if node.is_up:
+                self.stop(node, 0, 1 + 50 * self.rng.random())
+
+    def fault_append(self) -> None:
+        """Make a random node's disk fail all writes for a while."""
+        if node := self.one_that_runs():
+            self.note(f"the disk of {node.name} takes nothing")
+            node.is_disk_bad = True
+            self.schedule(self.rng.uniform(5, 200), None, 0, self.repair, (node,))
+
+    def repair(self, node: Node) -> None:
+        """End a disk fault. Restart the node if its log could not be truncated."""
+        node.is_disk_bad = False
+        if node.is_log_shut and node.is_up:
+            node.stop(0)
+            for record in node.left[: self.rng.randint(0, len(node.left))]:
+                node.keep(record)
+            self.stop(node, 0)
+
+    def fault_disk(self) -> None:
+        """Restart a random node with an empty disk."""
+        if node := self.one_that_runs():
+            self.note(f"{node.name} loses its disk")
+            self.stop(node, 0)
+            node.disk = [{} for _ in node.disk]
+            node.saved, node.granted = self.founded, {}
+
+    def fault_damage(self) -> None:
+        """Restart a random node with one partition doubted and some of its registers lost."""
+        if node := self.one_that_runs():
+            self.stop(node, 0)
+            partition = self.rng.randrange(len(node.disk))
+            self.note(f"partition {partition} of {node.name} is damaged")
+            for key in list(node.disk[partition]):
+                if self.rng.random() < 0.5:
+                    del node.disk[partition][key]
+            node.unsure.add(partition)
+
+    def fault_pause(self) -> None:
+        process = self.rng.choice(self.members)
+        process.paused_until = self.now + self.rng.uniform(10, 900)
+        self.note(f"{process.name} stands still until {process.paused_until:.0f}")
+
+    def fault_cut(self) -> None:
+        """Cut some members off from the others for a while."""
+        self.apart = frozenset(
+            self.rng.sample(self.members, self.rng.randint(1, min(4, len(self.members) - 1)))
+        )
+        self.note(f"cut off: {sorted(one.name for one in self.apart)}")
+        self.schedule(self.rng.uniform(5, 400), None, 0, self.join, (self.apart,))
+
+    def join(self, apart: Any) -> None:
+        if self.apart == apart:
+            self.apart = frozenset()
+            self.note("nobody is cut off")
+
+    def fault_handover(self) -> None:
+        """Issue a random transfer request, which may also cancel an earlier one."""
+        rng, view = self.rng, self.view
+        ring = self.founded.learn(view).ring
+        slot = rng.randrange(len(ring.slots))
+        owners = ring.owners(slot // ring.copies)
+        free = [n for n in self.nodes if n.node not in owners and n.node not in view.ends]
+        informed = self.node(ring.slots[slot]) if rng.random() < 0.7 else rng.choice(self.nodes)
+        to = rng.choice(free if free and rng.random() < 0.8 else self.nodes)
+        if informed.is_up and to.node not in view.ends:
+            self.note(f"slot {slot} should go to {to.name}, says {informed.name}")
+            requested = informed.placement.with_transfer_requests([(slot, to.node)], self.unique(8))
+            informed.learn(requested)
+
+    def fault_replace(self) -> None:
+        """Replace a random owner, which may be dead or still running, with a spare node.
+
+        With N = 2, the owner is always stopped first. An heir can consult only one other owner, so
+        two running owners that are replaced at once could decide a value without their heirs.
+        """
+        rng, view = self.rng, self.view
+        owners = set(self.founded.learn(view).ring.slots)
+        free = [n for n in self.nodes if n.node not in owners and n.node not in view.ends]
+        if not free:
+            return
+        heir, before = rng.choice(free), self.node(rng.choice(sorted(owners)))
+        if len(self.replaced | {before.node}) > len(self.nodes) - self.copies:
+            return
+        informed = heir if rng.random() < 0.7 else rng.choice(self.nodes)
+        if not informed.is_up:
+            return
+        ends = rng.random() < 0.5
+        if self.copies == 2:
+            if before is informed:
+                return
+            before.stop(0)  # also cancels a scheduled restart
+        elif ends and before.is_up and before is not informed:
+            before.stop(0)
+        state = "lives" if before.is_up else "died"
+        self.note(f"{heir.name} replaces {before.name}, which {state}, says {informed.name}")
+        self.replaced.add(before.node)
+        informed.learn(View(ends={before.node: heir.node}))
+
+
+FAULTS = [name[6:] for name in vars(World) if name.startswith("fault_")]
+PROFILES = [  # a few fault types per run find more bugs than all at once
+    "handover",
+    "handover cut",
+    "handover kill power",
+    "handover replace cut",
+    "handover damage disk",
+    "replace cut",
+    "replace replace power cut",
+    "disk cut",
+    "damage kill",
+    "replace handover kill",
+    "power all_power",
+    "append power",
+    "kill pause",
+    "cut pause",
+]
+
+
+def brief(message: Any) -> str:
+    """Format a message as one short line for the event log."""
+    name = type(message).__name__
+    if isinstance(message, Vote):
+        asked = zip(message.keys, message.ballots, message.contents, message.lines, strict=True)
+        rows = [
+            f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {lines(under)}"
+            for key, b, c, under in asked
+        ]
+    elif isinstance(message, Voted):
+        told = zip(message.done, message.accepted, message.promised, message.lines, strict=True)
+        rows = [f"{d} has {ballot(a)} promised {ballot(p)} {lines(li)}" for d, a, p, li in told]
+    else:
+        return f"{message}"[:300]
+    return f"{name} {'; '.join(rows)}"
+
+
+def ballot(data: bytes) -> str:
+    """Format a ballot as `number.node@lines`."""
+    if not data:
+        return "-"
+    node = data[-4:].decode("ascii", "replace").lstrip("0") or "0"
+    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{lines(data[:-16])}"
+
+
+def lines(data: bytes) -> str:
+    """Format the lines of a partition as comma-separated `number.id` pairs."""
+    each = [data[at : at + 12] for at in range(0, len(data), 12)]
+    return ",".join(f"{int.from_bytes(o[:4], 'big')}.{int.from_bytes(o[4:], 'big')}" for o in each)
+
+
+if __name__ == "__main__":
+    world = World(int(sys.argv[1]), int((sys.argv[2:] or ["3"])[0]), tells=True)
+    fault = world.run()
+    print(*(world.story or ()), fault or "all is well", dict(world.count), sep="\n")

@@ -1,0 +1,457 @@
+"""Tests of the decisions that follow Ray's machines, on a model without data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+import pytest
+
+from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.following import (
+    REPLACE_AFTER_S,
+    TAKEOVER_S,
+    Effect,
+    Follower,
+    Publish,
+    SetWeight,
+    StartNode,
+    StopNode,
+    removal_by_operator,
+)
+from dynamo_ray.core.membership.following_checks import Observation
+from dynamo_ray.core.membership.following_journal import journal_from
+from dynamo_ray.core.membership.levels import FIRST_REVISION
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import MemberRecord, Slot, View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.settings import Settings
+
+ROUND_S = 10.0
+
+
+class Model:
+    """A cluster whose nodes start, copy and move at once. `reports` overrides their statuses."""
+
+    def __init__(self, nodes: int = 4, zones: int = 1, each: str = "", **settings: Any) -> None:
+        members = tuple(
+            Member(bytes([i]) * 8, f"n{i}", f"z{i % zones}", 1.0, f"m{i}")
+            for i in range(1, nodes + 1)
+        )
+        charter = Charter(bytes(16), "c", Settings(**{"partitions": 16} | settings), members, each)
+        self.placement = placed(charter, View())
+        self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in members}
+        self.draining: set[str] = set()
+        self.broken: set[str] = set()  # the machines on which no node starts
+        self.reports: dict[str, dict[str, Any]] = {}
+        self.actors: dict[str, Member] = {}
+        self.follower, self.now, self.moves = Follower("c1"), 0.0, True
+        for member in members:
+            self.perform(StartNode(member))
+
+    def learn(self, view: View) -> None:
+        self.placement = self.placement.learn(view)
+
+    def perform(self, effect: Effect) -> None:
+        match effect:
+            case StartNode(m) if m.machine not in self.broken:
+                self.actors[m.name] = m
+                revision, place = FIRST_REVISION + int(self.now), (m.zone, m.weight, m.machine)
+                record = MemberRecord(b"1", revision, m.node, "node", m.name, "h", 1, *place)
+                self.learn(View().with_records([record]))
+            case SetWeight(name, weight):
+                self.perform(StartNode(replace(self.actors[name], weight=weight)))
+            case StopNode(name):
+                del self.actors[name]
+            case Publish(view):
+                self.learn(view)
+
+    def statuses(self) -> dict[str, dict[str, Any]]:
+        down = {name: 1e9 for name, m in self.actors.items() if m.machine not in self.machines}
+        up = {"state": "up", "doubted": 0, "hints": {}, "strays": 0, "suspected": down}
+        return {
+            name: {"state": "down"}
+            if name in down
+            else up | {"owned": len(self.placement.owned(m.node))} | self.reports.get(name, {})
+            for name, m in self.actors.items()
+        }
+
+    def decide(self) -> list[Effect]:
+        self.now += ROUND_S
+        self.follower.on_journal(self.follower.journal, self.now)
+        machines = self.machines, self.draining
+        seen = Observation(self.placement, *machines, self.statuses(), REPLACE_AFTER_S)
+        journal, effects = self.follower.decide(seen, self.now, self.now)
+        if journal:
+            assert journal_from(msgpack.unpackb(msgpack.packb(journal.to_dict()))) == journal
+            self.follower.on_journal(journal, self.now)
+        return effects
+
+    def run(self, for_s: float = 500) -> None:
+        for _ in range(int(for_s / ROUND_S)):
+            for effect in self.decide():
+                self.perform(effect)
+            moves = self.placement.under_way.items() if self.moves else ()
+            self.learn(View(slots={at: Slot(m.generation + 1, m.receiver) for at, m in moves}))
+
+    def add(self, name: str, zone: str = "z0", cores: int = 1) -> None:
+        self.machines[name] = Machine(name, zone, "", cores)
+
+    def lose_owner(self, slot: int) -> None:
+        del self.machines[f"m{self.placement.founded.slots[slot][0]}"]
+
+    @property
+    def nodes(self) -> str:
+        return " ".join(sorted(one.name for one in self.placement.ring.members))
+
+    @property
+    def waiting(self) -> str:
+        return " ".join(self.follower.journal.waiting)
+
+
+def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_returns():
+    model = Model()
+    del model.machines["m4"]
+    model.run(REPLACE_AFTER_S)
+    assert model.nodes == "n1 n2 n3 n4" and "300 s to come back" in model.waiting
+    model.run(600 - REPLACE_AFTER_S - TAKEOVER_S)
+    assert model.nodes == "n1 n2 n3" == " ".join(model.actors)
+    assert not model.follower.journal.has_work and not model.waiting
+    model.add("m4")
+    model.run()
+    assert model.nodes == "n1 n2 n3 n6"
+
+
+@pytest.mark.parametrize("chosen", ["n6", "n50"])
+def test_returning_machine_does_not_get_the_name_of_its_kept_directory(chosen):
+    model = Model()
+    model.add("m5")
+    model.perform(StartNode(Member(b"operator", chosen, "z0", 1.0, "m5")))
+    names = set()
+    for _ in range(3):
+        model.add("m6")
+        model.run()
+        names |= {name for name, one in model.actors.items() if one.machine == "m6"}
+        del model.machines["m6"]
+        model.run(600)
+    assert len(names) == 3 and chosen not in names
+
+
+def test_time_without_rays_head_does_not_count():
+    model = Model()
+    del model.machines["m4"]
+    model.run(20)
+    model.now += 3600
+    model.run(REPLACE_AFTER_S)
+    assert model.nodes == "n1 n2 n3 n4"
+
+
+@pytest.mark.parametrize(
+    ("report", "reason"),
+    [
+        ({"exact": {"without_votes": 1}}, "could block exact keys"),
+        ({"doubted": 1}, "lack data (n1)"),
+        ({"owned": 1}, "lack data (n1)"),
+        ({"suspected": {"n4": 299}}, "have not missed it for 300 s (n1)"),
+        ({"version": "other"}, "different releases"),
+    ],
+)
+def test_one_other_owner_can_hold_a_replacement_back(report, reason):
+    model = Model()
+    del model.machines["m4"]
+    model.reports["n1"] = report
+    model.run()
+    assert model.nodes == "n1 n2 n3 n4" and reason in model.waiting
+    model.reports.clear()
+    model.run(200)
+    assert model.nodes == "n1 n2 n3"
+
+
+@pytest.mark.parametrize("report", [{"doubted": 1}, {"exact": {"without_votes": 1}}])
+def test_second_replacement_waits_until_the_first_is_complete(report):
+    model = Model(9, partitions=3, w=3)
+    for slot in (0, 3):
+        model.lose_owner(slot)
+        model.add(f"new{slot}")
+    model.run(REPLACE_AFTER_S + ROUND_S)
+    model.reports["n10"] = report
+    model.run()
+    assert len(model.placement.view.ends) == 1 and "another node is being" in model.waiting
+    model.reports.clear()
+    model.run()
+    assert len(model.placement.view.ends) == 2
+
+
+def test_nothing_is_replaced_while_w_machines_are_missing():
+    model = Model(9, partitions=3)
+    model.lose_owner(0)
+    model.lose_owner(3)
+    model.run()
+    assert not model.placement.view.ends and "only copies" in model.waiting
+
+
+def test_new_machine_does_not_make_up_for_a_zone_of_several_machines():
+    model = Model(8, zones=4, w=3)
+    del model.machines["m4"], model.machines["m8"]
+    model.add("m9")
+    model.run()
+    assert not model.placement.view.ends and "all of zone z0" in model.waiting
+
+
+def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_complete():
+    model = Model(3)
+    del model.machines["m3"]
+    model.add("m4")
+    model.run(REPLACE_AFTER_S)
+    [unsent] = model.decide()
+    journal, model.follower = model.follower.journal, Follower("c2")
+    model.follower.on_journal(journal, model.now)
+    assert not model.follower.may_take_over(model.now + TAKEOVER_S, ["c1", "c2"])
+    assert model.follower.may_take_over(model.now, ["c2"])
+    model.reports["n1"] = {"doubted": 1}
+    assert model.decide() == []
+    model.reports.clear()
+    assert model.decide() == [unsent]
+
+
+def decided_but_unsent() -> tuple[Model, Effect]:
+    model = Model(3)
+    del model.machines["m3"]
+    model.add("m4")
+    model.run(REPLACE_AFTER_S)
+    [unsent] = model.decide()
+    return model, unsent
+
+
+def test_node_that_returns_before_its_replacement_is_published_is_emptied_first():
+    model, unsent = decided_but_unsent()
+    model.add("m3")
+    model.moves, model.reports["n3"] = False, {"hints": {"n1": 1}}
+    model.run()
+    assert not model.placement.view.ends and "n3 is back" in model.waiting
+    model.moves = True
+    model.run()
+    assert not model.placement.view.ends and model.statuses()["n4"]["owned"] == 16
+    model.reports.clear()
+    model.run()
+    assert model.nodes == "n1 n2 n4 n5" and not model.follower.journal.has_work
+    assert isinstance(unsent, Publish) and unsent.view.ends == model.placement.view.ends
+
+
+def test_decided_replacement_waits_while_the_node_is_heard_or_its_machine_is_back():
+    model, _ = decided_but_unsent()
+    model.reports["n1"] = {"suspected": {}}
+    assert model.decide() == [] and "have not missed it" in model.waiting
+    model.add("m3")
+    model.reports = {name: {"suspected": {"n3": 1e9}} for name in ("n1", "n2")}
+    model.reports["n3"] = {"state": "down"}
+    assert model.decide() == [] and "machine m3 is back" in model.waiting
+
+
+def test_full_disk_holds_back_only_the_moves_of_its_own_node():
+    model = Model(3)
+    model.reports["n1"] = {"state": "read-only"}
+    model.add("m4")
+    model.run()
+    assert [one["owned"] for one in model.statuses().values()] == [16, 12, 12, 8]
+    assert "not up (n1)" in model.waiting
+    model.reports.clear()
+    model.add("m5")
+    model.run()
+    before = model.statuses()
+    model.draining, model.reports["n1"] = {"m4"}, {"state": "read-only"}
+    model.run()
+    assert model.statuses()["n1"]["owned"] == before["n1"]["owned"]
+    assert "n4" not in model.nodes
+
+
+def test_drain_does_not_wait_for_the_moves_of_other_partitions():
+    model = Model(6)
+    model.moves = False
+    model.add("m7")
+    model.run()
+    earlier, model.draining = model.placement.under_way, {"m1"}
+    model.run()
+    moves, busy = model.placement.under_way, {slot // 3 for slot in earlier}
+    free = {at for at in model.placement.ring.slots_of(b"\1" * 8) if at // 3 not in busy}
+    assert free and free <= moves.keys()
+    assert {at: one for at, one in moves.items() if at // 3 in busy} == earlier
+    model.moves = True
+    model.run()
+    assert "n1" not in model.nodes and not model.follower.journal.has_work
+
+
+def test_leader_that_hears_only_a_minority_stops_writing():
+    model = Model()
+    model.reports = {name: {"state": "down"} for name in ("n2", "n3")}
+    del model.machines["m4"]
+    model.add("m5")
+    model.run(100)
+    assert model.follower.journal.version == 1 and "n5" not in model.nodes
+
+
+@pytest.mark.parametrize("report", [{"hints": {"n1": 1}}, {"strays": 1}, {"owned": 1}])
+def test_drained_node_stays_while_it_holds_a_copy(report):
+    model = Model()
+    model.draining, model.reports["n4"] = {"m4"}, report
+    model.run()
+    assert "n4" in model.nodes
+    model.reports.clear()
+    model.run()
+    assert model.nodes == "n1 n2 n3"
+
+
+def test_drain_waits_for_enough_machines():
+    model = Model(3)
+    model.draining = {"m3"}
+    model.run()
+    assert model.actors["n3"].weight == 1 and "start another machine" in model.waiting
+    model.add("m4")
+    model.run()
+    assert model.nodes == "n1 n2 n4"
+
+
+def test_machine_that_returns_from_a_drain_gets_its_weight_back():
+    model = Model()
+    model.draining, model.moves = {"m4"}, False
+    model.run()
+    model.draining, model.moves = set(), True
+    model.run()
+    assert len(model.placement.owned(model.actors["n4"].node)) == 12
+
+
+def test_machine_that_is_taken_before_it_is_empty_is_replaced():
+    model = Model()
+    model.draining, model.moves = {"m4"}, False
+    model.run()
+    model.draining = set()
+    del model.machines["m4"]
+    model.run()
+    assert any(model.placement.view.ends.values())
+    model.moves = True
+    model.run()
+    assert model.nodes == "n1 n2 n3"
+
+
+def test_operators_drain_and_removal_are_respected():
+    model = Model()
+    model.run(ROUND_S)
+    model.perform(SetWeight("n4", 0.0))
+    model.add("m5")
+    model.run()
+    del model.machines["m4"]
+    model.add("m6")
+    model.reports["n6"] = {"state": "down"}  # keeps the leader looking
+    model.run()
+    assert "n4" in model.nodes and model.actors["n4"].weight == 0
+    model.add("m4")
+    model.learn(removal_by_operator(model.actors.pop("n4")))
+    model.follower = Follower("c1")  # Ray has restarted, and lost the journal
+    model.run()
+    assert model.nodes == "n1 n2 n3 n5 n6"
+
+
+def test_new_machine_gets_a_node_for_each_core_if_the_cluster_was_created_so():
+    model = Model(3, each="cores")
+    model.add("m4", cores=2)
+    model.run()
+    assert model.nodes == "n1 n2 n3 n4 n5"
+
+
+def test_node_that_never_started_is_given_up_with_its_machine():
+    model = Model(3)
+    model.add("m4")
+    assert model.decide() == model.decide() != []
+    del model.machines["m4"]
+    model.run()
+    assert not model.follower.journal.has_work and model.nodes == "n1 n2 n3"
+
+
+def test_temporary_node_starts_only_on_a_machine_with_enough_memory():
+    model = Model()
+    del model.machines["m4"]
+    model.reports = {name: {"memory": {"used": 6, "bound": 10}} for name in model.actors}
+    model.run()
+    assert model.nodes == "n1 n2 n3 n4" and "memory" in model.waiting
+    model.reports["n2"]["memory"]["used"] = 4
+    model.run(ROUND_S)
+    assert model.actors["temp5"].machine == "m2"
+
+
+@pytest.mark.parametrize("zones", [1, 3])
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_machine_is_drained_while_a_replacement_is_held_back(is_decided, zones):
+    model = Model(6, zones)
+    del model.machines["m6"]
+    model.add("m7")
+    model.run(REPLACE_AFTER_S)
+    assert not is_decided or model.decide()
+    lost = model.actors["n6"].node
+    before = model.placement.owned(lost)
+    model.reports = {name: {"suspected": {}} for name in model.actors}
+    drained = next(m for m in model.actors.values() if before & model.placement.owned(m.node))
+    model.draining = {drained.machine}
+    model.run()
+    assert "have not missed it" in model.waiting
+    assert not model.placement.owned(drained.node) and model.placement.owned(lost) == before
+    assert not any(crowding(model.placement.ring))
+    assert not (is_decided and before & model.placement.owned(model.actors["n7"].node))
+    model.reports.clear()
+    model.run()
+    assert (
+        len(model.actors) == 5 and not {"n6", drained.name} & {*model.actors} and not model.waiting
+    )
+
+
+def test_drain_leaves_only_the_partitions_with_fewer_than_w_live_copies():
+    model = Model(5, w=3)
+    drained, lost = (model.placement.owned(model.actors[one].node) for one in ("n1", "n5"))
+    del model.machines["m5"]
+    model.draining = {"m1"}
+    model.run(100)
+    assert model.placement.owned(b"\1" * 8) == drained & lost != drained
+    assert "fewer than W live copies" in model.waiting
+
+
+@pytest.mark.parametrize("working", ["m1", "m2", "m3"])
+def test_temporary_node_that_does_not_start_is_tried_on_another_machine(working):
+    model = Model()
+    del model.machines["m4"]
+    model.broken = model.machines.keys() - {working}
+    model.run(700)
+    assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
+
+
+def test_only_a_few_temporary_nodes_are_tried():
+    model = Model(8)
+    del model.machines["m8"]
+    model.broken = {*model.machines}
+    model.run(1000)
+    assert len(model.follower.journal.starting) == 3
+    assert "no temporary node has started" in model.waiting
+    model.add("m9")
+    model.run()
+    assert "n8" not in model.nodes and not model.follower.journal.has_work
+
+
+@pytest.mark.parametrize("rounds", range(1, 5))
+def test_temporary_node_is_removed_although_the_journal_is_lost(rounds):
+    model = Model()
+    del model.machines["m4"]
+    model.run(REPLACE_AFTER_S + rounds * ROUND_S)
+    model.follower = Follower("c1")
+    model.run()
+    assert model.nodes == "n1 n2 n3"
+
+
+def test_new_node_is_filled_and_a_drained_one_reported_although_the_journal_is_lost():
+    model = Model()
+    model.add("m5")
+    model.draining = {"m4"}
+    model.run(ROUND_S)
+    model.follower, model.draining = Follower("c1"), set()
+    model.run()
+    assert model.statuses()["n5"]["owned"] and "node drain n4 --weight 1" in model.waiting

@@ -1,0 +1,328 @@
+"""Tests of message encoding: round trips, and rejection of malformed client input."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo_ray.core.messages.encoding import _CLASSES, BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.exact import (
+    Ballots,
+    ClientExact,
+    CutoffSet,
+    Entrust,
+    Entrusted,
+    ExactDone,
+    FetchedExact,
+    FetchExact,
+    Forget,
+    Forgotten,
+    Inherit,
+    Inherited,
+    Kind,
+    ListBallots,
+    Operate,
+    SetCutoff,
+    Vote,
+    Voted,
+)
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    ClientTraced,
+    Code,
+    Failure,
+    Fetch,
+    Fetched,
+    GetDone,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    PutDone,
+    Refused,
+    Traced,
+)
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
+from dynamo_ray.core.messages.repair import (
+    Compare,
+    Compared,
+    Confirm,
+    Confirmed,
+    Copied,
+    Copy,
+    Descend,
+    Descended,
+    Enumerate,
+    Enumerated,
+    Offer,
+    Offered,
+    Reap,
+    Scan,
+    Scanned,
+    Seal,
+    Sealed,
+)
+from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
+from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
+from dynamo_ray.first_seen.logic.messages import Claimed, ClientClaim
+
+ID = b"i" * 16
+PUT = ClientPut([b"k"], [b"v"], [None], [ID], [0])
+GET = ClientGet([b"k"])
+EXACT = ClientExact(
+    [b"k", b"k", b"l", b"m"],
+    [int(kind) for kind in (Kind.PUT, Kind.GET, Kind.DELETE, Kind.ADD)],
+    [b"v", None, None, b"-5"],
+    [0, None, 2**63 - 1, None],
+    [10, 0, 0, 0],
+    [ID, b"", ID, ID],
+    7,
+    True,
+)
+MESSAGES: list[Any] = [
+    ClientClaim(b"log:", 3, bytes(24), bytes(32)),
+    Claimed(b"\0\1"),
+    ClientPoll(ID, 1, True, [b"k"], [3], [], []),
+    Poll(ID, 2, False, [], [], [b"k"], [0]),
+    Notices([b"k"], [3], 200, False),
+    Mint([b"k"], [1], [None], [b"c"], [ID], [0], b"owner"),
+    Merge([b"k"], [1], [b"s"], b"owner", True),
+    Fetch([b"k"], [1]),
+    Confirm([b"k"], [1], [ID]),
+    Reap([b"k", b"l"], [1, 1], [ID, ID], [None, b"w" * 30]),
+    Minted([b"s", None], [b"c", None], [0, 3]),
+    Merged(),
+    Fetched([b"s", None], False),
+    Confirmed([True, False]),
+    Refused(Code.OVERLOADED, "busy"),
+    Copy(1, b"after"),
+    Scan(3, b"k"),
+    Scanned([b"k"], 2000, True),
+    Copied([b"k"], [b"s"], 200, True),
+    Compare(1, ID),
+    Compared(ID * 32, False),
+    Descend(1, [0, 31]),
+    Descended(ID * 64),
+    Enumerate(1, [7, 1023], b"after"),
+    Enumerated([b"k"], [ID], [117], True),
+    Offer(1, 4, 2),
+    Offered(b"token"),
+    Seal(1, 4, 2, b"token"),
+    Sealed(),
+    PUT,
+    GET,
+    PutDone([b"c", None], (Failure(1, Code.UNKNOWN, 2, 1, "why"),)),
+    GetDone([b"s"], [b"seal"], True, (Failure(0, Code.UNAVAILABLE, 2, 1),)),
+    PutDone([], []),
+    GetDone([], [], False, []),
+    EXACT,
+    ExactDone([0, 1], [4, 5], [None, b"v"], [0, 9], 7, (Failure(1, Code.UNAVAILABLE, 2, 3),)),
+    Operate([b"k"], [1], [Kind.PUT], [b"v"], [None], [0], [ID], 0, True),
+    FetchExact([b"k"], [1]),
+    FetchedExact([b"reading", None], [5, 0]),
+    Vote([b"k"], [1], [b"lines"], [b"ballot"], [None], [b""], [b"known"]),
+    Voted([True], [b""], [b"promised"], [b"accepted"], [b"content"], [5], [b"floor"]),
+    Inherit(1, b"lines", b"after"),
+    Inherited([b"k"], [b"register"], b"memory", b"", True),
+    Entrust(1, b"token", True, [b"k"], [None], b"memory"),
+    Entrusted(),
+    Forget([b"k"], [1], [b"ballot"]),
+    Forgotten(),
+    ListBallots(1, b"lines", b"cutoff", b"after"),
+    Ballots([b"k"], [b"ballot"], b"floor", True),
+    SetCutoff(1, b"lines", b"cutoff", b"floor", False),
+    CutoffSet(),
+    ClientTraced(41, [[b"k"], 0, False]),
+    Traced(51, [[b"s"], [b"seal"], False, []], "{}"),
+    Range(b"user:", b"user:7", 1000, True),
+    Ranged([b"k"], [b"s"], True, [3]),
+    ClientRange(b"user:", b"user:7", 1000, 2, True),
+    RangeDone([b"k"], b"k", False, 2, 1, 30, 4),
+]
+
+
+@pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
+def test_message_is_unchanged_after_encoding_and_decoding(message: Any) -> None:
+    frame = msgpack.packb([message.KIND, *to_fields(message)])
+    kind, *given = msgpack.unpackb(frame)
+    assert from_fields(kind, given) == message
+
+
+def test_overloaded_key_is_encoded_as_unavailable_for_old_clients() -> None:
+    """The first releases do not know OVERLOADED for a single key and would not retry it."""
+    busy = Failure(1, Code.OVERLOADED, 2, 0, "busy")
+    for done in (PutDone([b"c", None], (busy,)), GetDone([b"s", None], [b"", b""], False, (busy,))):
+        fields = to_fields(done)
+        assert fields[-1] == [Failure(1, Code.UNAVAILABLE, 2, 2, "busy")]
+        assert from_fields(done.KIND, fields) == done
+
+
+def test_message_types_have_distinct_numbers() -> None:
+    assert {type(m) for m in MESSAGES} == set(_CLASSES)
+    assert len({type(m).KIND for m in MESSAGES}) == len(_CLASSES)
+
+
+@pytest.mark.parametrize("kind", [0, 99, None, "10", b"", [10], {}, 10.5])
+def test_unknown_message_number_is_refused(kind: Any) -> None:
+    with pytest.raises(BadMessageError):
+        from_fields(kind, [])
+
+
+@pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
+def test_too_many_fields_are_refused(message: Any) -> None:
+    with pytest.raises(BadMessageError):
+        from_fields(message.KIND, [*to_fields(message), *9 * [0]])
+
+
+def test_again_flag_is_encoded_only_if_it_is_set() -> None:
+    """Older releases refuse the extra field, so other puts must keep their old encoding."""
+    mint = next(one for one in MESSAGES if type(one) is Mint)
+    put_again = replace(PUT, options=RequestOptions(0, False, again=True))
+    for message, again in ((mint, replace(mint, again=True)), (PUT, put_again)):
+        assert to_fields(again) == (*to_fields(message), True)
+        assert from_fields(message.KIND, to_fields(again)) == again != message
+
+
+def test_a_request_can_be_sent_without_its_newest_options() -> None:
+    options = RequestOptions(2, True, again=True)
+    assert not options.is_basic
+    basic = options.first(len(options.fields) - 1)
+    assert basic.is_basic and basic.fields == (2, True) == options.fields[:2]
+
+
+@pytest.mark.parametrize(
+    "failures", [None, 7, [7], [[1]], [[0, 1, 2, 3, "", 5]]], ids=lambda failures: repr(failures)
+)
+def test_malformed_failures_are_refused(failures: Any) -> None:
+    for fields in ([[b"c"], failures],):
+        with pytest.raises(BadMessageError):
+            from_fields(PutDone.KIND, fields)
+    with pytest.raises(BadMessageError):
+        from_fields(GetDone.KIND, [[b"c"], [b"s"], False, failures])
+
+
+def test_fields_with_defaults_may_be_left_out() -> None:
+    assert from_fields(PutDone.KIND, [[b"c"]]) == PutDone([b"c"])
+    assert from_fields(Minted.KIND, [[b"s"], [b"c"]]) == Minted([b"s"], [b"c"])
+
+
+BAD_PUTS: list[dict[str, Any]] = [
+    {"keys": b"k"},
+    {"keys": None},
+    {"keys": ["k"]},
+    {"keys": [b"k", b"l"]},
+    {"keys": {b"k": 1}},
+    {"values": ["v"]},
+    {"values": []},
+    {"values": None},
+    {"contexts": [0]},
+    {"put_ids": [b"short"]},
+    {"put_ids": [None]},
+    {"put_ids": 5},
+    {"ttls_ms": [-1]},
+    {"ttls_ms": [MAX_ENCODED_TTL + 1]},
+    {"ttls_ms": [1.5]},
+    {"ttls_ms": [True]},
+    {"ttls_ms": [None]},
+    {"ttls_ms": 5},
+]
+
+
+@pytest.mark.parametrize("change", BAD_PUTS, ids=repr)
+def test_a_put_with_one_wrong_field_is_refused(change: dict[str, Any]) -> None:
+    with pytest.raises(BadMessageError):
+        from_fields(ClientPut.KIND, to_fields(replace(PUT, **change)))
+
+
+@pytest.mark.parametrize("keys", [1, [1], None])
+def test_get_with_malformed_keys_is_refused(keys: Any) -> None:
+    with pytest.raises(BadMessageError):
+        from_fields(ClientGet.KIND, [keys, 0, False])
+
+
+@pytest.mark.parametrize("message", [PUT, GET], ids=["put", "get"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        *([quorum, False] for quorum in (-1, 2**31, None, True, "2", 1.5, float("nan"))),
+        *([0, strict] for strict in ("yes", None, 2, 0)),
+        *([0, False, again] for again in (None, 1)),
+        [0],
+        [],
+    ],
+    ids=repr,
+)
+def test_a_request_with_one_wrong_option_is_refused(message: Any, options: list[Any]) -> None:
+    columns = to_fields(message)[:-2]
+    from_fields(message.KIND, [*columns, 0, False])
+    with pytest.raises(BadMessageError):
+        from_fields(message.KIND, [*columns, *options])
+
+
+_plain = st.recursive(
+    st.none() | st.booleans() | st.integers(-5, 2**40) | st.floats() | st.text() | st.binary(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=2),
+    max_leaves=8,
+)
+_near = st.one_of(_plain, st.sampled_from([[b"k"], [ID], [0], [None], 0, False, 1000]))
+
+
+@given(st.sampled_from([40, 41]), st.lists(_near, max_size=9))
+def test_malformed_client_request_raises_only_bad_message_error(
+    kind: int, given: list[Any]
+) -> None:
+    try:
+        message = from_fields(kind, given)
+    except BadMessageError:
+        return
+    assert all(type(key) is bytes for key in message.keys)
+    assert type(message.options.strict) is bool
+
+
+@given(_plain, st.lists(_plain, max_size=5))
+def test_malformed_message_raises_only_bad_message_error(kind: Any, given: list[Any]) -> None:
+    try:
+        from_fields(kind, given)
+    except BadMessageError:
+        return
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"keys": [b"k"]},
+        {"keys": "four"},
+        {"kinds": [1, 0, 2, 5]},
+        {"kinds": [Kind.RESTORE.value, 0, 2, 3]},
+        {"kinds": [True, 0, 2, 3]},
+        {"values": [b"v", b"v", None, b"-5"]},
+        {"values": [b"v", None, b"v", b"-5"]},
+        {"values": [None, None, None, b"-5"]},
+        {"values": [b"v", None, None, b"1" * 20]},
+        {"values": [b"v", None, None, b"-"]},
+        {"values": [b"v", None, None, b"1.5"]},
+        {"conditions": [0, None, 2**63, None]},
+        {"conditions": [-1, None, 0, None]},
+        {"conditions": [b"", None, 0, None]},
+        {"ttls_ms": [-1, 0, 0, 0]},
+        {"ttls_ms": [KEEP_TTL + 1, 0, 0, 0]},
+        {"ttls_ms": [KEEP_TTL, -1, 0, 0]},
+        {"ids": [ID, ID, ID, ID]},
+        {"ids": [b"", b"", ID, ID]},
+        {"ids": [ID[1:], b"", ID, ID]},
+        {"again": 1},
+        {"again": None},
+    ],
+    ids=repr,
+)
+def test_invalid_exact_request_is_refused_whole(wrong: dict[str, Any]) -> None:
+    assert from_fields(EXACT.KIND, to_fields(EXACT)) == EXACT
+    with pytest.raises(BadMessageError):
+        from_fields(EXACT.KIND, to_fields(replace(EXACT, **wrong)))

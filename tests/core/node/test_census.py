@@ -1,0 +1,117 @@
+"""Tests of the count of live keys, in dicts and in the tables of the fast path."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from dynamo_ray import native
+from dynamo_ray.core.exact.ballots import encode_register
+from dynamo_ray.core.exact.content import Content
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.node import census
+from dynamo_ray.core.node.census import Census, LiveKeys, scan_registers, scan_states
+from dynamo_ray.core.versions.duplicate_puts import normalize_marks, visible_state, with_replaced
+from dynamo_ray.core.versions.version import Kind, Version, decode, purged, values
+from tests.core.histories import dot, state
+
+NOW = 1000
+
+
+@pytest.fixture(params=["dict", "table"])
+def new_map(request: pytest.FixtureRequest) -> Any:
+    if request.param == "table" and native.module() is None:
+        pytest.skip("the C library is not in use")
+    return dict if request.param == "dict" else native.new_map
+
+
+def one(writer: str = "a", kind: int = Kind.VALUE, expiry_ms: int = 0, size: int = 1) -> Version:
+    payload = b"" if kind == Kind.TOMBSTONE else b"v" * size
+    return Version(dot(writer, 1), kind, 1, expiry_ms, writer.encode() * 16, payload)
+
+
+def any_state(rng: random.Random) -> bytes:
+    versions = []
+    for writer in "abc"[: rng.choice([1, 1, 2, 3])]:
+        kind, size = rng.choice([Kind.VALUE, Kind.VALUE, Kind.TOMBSTONE]), rng.choice([0, 5, 3000])
+        version = one(writer, kind, rng.choice([0, NOW - 1, NOW, NOW + 1]), size)
+        versions.append(purged(version) if rng.random() < 0.1 else version)
+    encoded = state(*versions, also_seen=[dot("d", 3)] * (rng.random() < 0.3))
+    repeated = [version.put_id for version in versions if rng.random() < 0.3]
+    return normalize_marks(with_replaced(encoded, repeated))
+
+
+def test_the_count_is_that_of_the_keys_in_which_a_read_finds_a_value(new_map: Any) -> None:
+    rng, maps = random.Random(1), [new_map() for _ in range(8)]
+    counter = Census(maps, scan_states)
+    for step in range(1500):
+        states, key = rng.choice(maps), b"%d" % rng.randrange(3)
+        if step % 100 == 99:
+            states.clear()
+        elif rng.random() < 0.2:
+            states.pop(key, None)
+        else:
+            states[key] = any_state(rng)
+        now = NOW + rng.choice([-2, 0, 1])
+        read = [values(decode(visible_state(x, now))) for each in maps for x in each.values()]
+        assert counter.count(now) == LiveKeys(sum(map(bool, read)), False)
+
+
+@pytest.mark.parametrize("partitions", [1, 50])
+def test_many_keys_are_estimated_from_a_sample_of_bounded_size(
+    new_map: Any, partitions: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(census, "BUDGET", 4000)
+    costs = []
+
+    def scan(states: Any, wall_ms: int) -> census.Tally:
+        costs.append((tally := scan_states(states, wall_ms)).cost)
+        return tally
+
+    expired, live = state(one(expiry_ms=NOW)), state(one())
+    keys = {b"%d" % i: live if i % 10 else expired for i in range(20_000 // partitions)}
+    counter = Census([keys if new_map is dict else _filled(keys)] * partitions, scan)
+    number, is_estimate = counter.count(NOW)
+    assert is_estimate and number == pytest.approx(18_000, rel=0.02)
+    assert sum(costs) <= 3 * 4000
+    costs.clear()
+    assert counter.count(NOW + 1) == (number, True) and not costs
+    assert counter.count(NOW - 1) == (20_000, True), "the clock was set back"
+    assert counter.count(NOW + census.ESTIMATE_MS) == (number, True)
+
+
+def _filled(keys: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    table = native.new_map()
+    table.update(keys)
+    return table
+
+
+@pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
+def test_tables_without_lifetimes_are_counted_exactly_without_a_scan(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(census, "BUDGET", 1)
+    kinds = state(one()), state(one(kind=Kind.TOMBSTONE)), state(one(expiry_ms=NOW))
+    table = _filled({b"%d" % i: kinds[i % 3] for i in range(300)})
+    table.update({b"%d" % i: kinds[0] for i in range(2, 300, 3)})
+    assert Census([table, table.copy()], scan_states).count(NOW) == (400, False)
+
+
+@pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
+def test_a_table_takes_truncated_states() -> None:
+    whole = with_replaced(state(one("a", expiry_ms=NOW), one("b", size=9)), [b"a" * 16])
+    table: Any = _filled({b"%d" % size: whole[:size] for size in range(len(whole))})
+    assert table.count_dead(NOW, 1)[0] == len(whole)
+    for key in list(table):
+        del table[key]
+    assert (table.tombstones, table.expiring) == (0, 0)
+
+
+def test_only_registers_with_a_value_count(new_map: Any) -> None:
+    contents = [Content(b"", 1).to_bytes(), Content(None, 2).to_bytes(), b""]
+    registers = new_map()
+    registers.update({b"%d" % i: encode_register(b"p", b"a", x) for i, x in enumerate(contents)})
+    registers[META_KEY] = b"\xff" * 8
+    assert Census([registers, new_map()], scan_registers).count(NOW) == (1, False)

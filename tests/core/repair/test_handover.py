@@ -1,0 +1,806 @@
+"""Tests of giving slots away. The giver stays the only owner until the receiver has all data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import groupby, pairwise
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.membership.membership import LINE, Slot, View
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.messages import (
+    Code,
+    Fetch,
+    Fetched,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    Refused,
+)
+from dynamo_ray.core.messages.repair import Compare, Offer, Offered, Seal, Sealed
+from dynamo_ray.core.repair.handover import (
+    MAX_BATCH_SLOTS,
+    MAX_CHANGED_KEYS,
+    MAX_CLOSED_MS,
+    MAX_LAG_KEYS,
+    MAX_SEALED_MS,
+    RETRY_MS,
+    SILENCE_MS,
+)
+from dynamo_ray.core.repair.pace import TRANSFER_SHARE
+from dynamo_ray.core.repair.receive import SESSION_MS
+from dynamo_ray.core.repair.sync import PAGE_KEYS
+from tests.core.moving import (
+    ALONE,
+    MEMBERS,
+    SHARED,
+    TICK_MS,
+    TWO,
+    A,
+    B,
+    C,
+    D,
+    World,
+    keys,
+    transfer_request,
+    value_of,
+)
+
+TO_B = {0: transfer_request(B)}
+MANY = keys(3 * PAGE_KEYS)
+
+SEALS_OF_A_MOVE = 2  # one seals the move, and one asks the receiver to confirm it
+
+
+def world(count: int = 20, **known: Any) -> World:
+    """Return a cluster in which A has `count` keys and a request to move its only slot to B."""
+    return World(ALONE, {A: [keys(count)]}, **{"transfer_requests": TO_B, **known})
+
+
+def closed(world: World) -> World:
+    """Run the move until A has closed the partition and waits for the answer to its Seal."""
+    world.slow = {B}
+    while "Seal" not in world.kinds:
+        world.tick(A)
+        assert world.now_ms < RETRY_MS
+    assert world.nodes[A].handover.closed == {0}
+    return world
+
+
+def step_of(world: World) -> str:
+    return str(world.nodes[A].handover.status(repr)["step"])
+
+
+def code_of(answer: Any) -> int | None:
+    return answer.code if isinstance(answer, Refused) else None
+
+
+# Complete moves.
+
+
+def test_slot_moves_with_all_its_keys() -> None:
+    at = world(20)
+    at.run(10)
+    assert at.published == [(A, {0: Slot(1, B)})]
+    assert at.disks[B][0] == keys(20)
+    assert at.placements[A].ring.slots == (B,)
+    at.tell()
+    assert at.owners() == {B}
+    status = at.nodes[A].handover.status(bytes.decode)
+    assert status["given"] == 1 and status["left"] == 0 and status["keys"] == 20
+    assert at.nodes[A].handover.is_idle and not at.nodes[A].handover.closed
+
+
+def test_empty_partition_moves() -> None:
+    at = world(0)
+    at.run(10)
+    assert at.published == [(A, {0: Slot(1, B)})]
+
+
+def test_large_partition_is_compared_again_before_it_closes() -> None:
+    """Writes are refused only during the last comparison, not during the bulk of the copy."""
+    at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
+    seen: list[tuple[int, bool]] = []
+
+    def observe(message: Any) -> None:
+        status = at.nodes[A].handover.status(repr)
+        if isinstance(message, Compare) and (int(status["keys"]), is_closed()) not in seen:
+            seen.append((int(status["keys"]), is_closed()))
+
+    def is_closed() -> bool:
+        return bool(at.nodes[A].handover.closed)
+
+    at.on_sent = observe
+    at.run()
+    assert seen == [(0, False), (len(MANY), False), (len(MANY), True)]
+    assert at.disks[B][0] == MANY
+    assert at.kinds[0] == "Offer" and at.kinds.count("Seal") == SEALS_OF_A_MOVE
+
+
+def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
+    at = world(20)
+    compared: list[bool] = []
+
+    def write(message: Any) -> None:
+        if isinstance(message, Compare):
+            compared.append(bool(at.nodes[A].handover.closed))
+        elif isinstance(message, Merge) and len(compared) == 1:
+            for number in range(3 * MAX_LAG_KEYS):
+                assert isinstance(at.put(A, b"new%d" % number), Minted)
+
+    at.on_sent = write
+    at.run()
+    assert at.published and compared == [False, False, False, True]
+    assert len(at.disks[B][0]) == 20 + 3 * MAX_LAG_KEYS
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
+    monkeypatch: pytest.MonkeyPatch, is_closed: bool
+) -> None:
+    """Asking again immediately would keep both nodes in a busy loop."""
+    at = world(20)
+    asked: list[int] = []
+
+    def observe(message: Any) -> None:
+        if isinstance(message, Compare) and bool(at.nodes[A].handover.closed) is is_closed:
+            patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
+            asked.append(at.now_ms)
+            assert len(asked) == len(set(asked))
+
+    with monkeypatch.context() as patch:
+        at.on_sent = observe
+        at.run(5)
+        assert len(asked) == 5 and not at.published
+    at.on_sent = lambda message: None
+    at.run(3)
+    assert at.published
+
+
+def questions_of(giver: World, others: int, asks: bool) -> dict[bool, list[int]]:
+    """Run a move with 100 ms per answer, and return its send times while open and while closed."""
+    sent: dict[bool, list[int]] = {False: [], True: []}
+
+    def busy(message: Any) -> None:
+        sent[bool(giver.nodes[A].handover.closed)].append(giver.now_ms)
+        giver.now_ms += 100
+
+    giver.nodes[A].handover._givers = 1 + others
+    giver.on_sent = busy
+    while not giver.published:
+        if asks:
+            giver.ask(A, Fetch([b"k0000"], [0]))
+        giver.tick()
+        assert giver.now_ms < 100_000
+    return sent
+
+
+def spans(of: list[int]) -> float:
+    return (of[-1] - of[0]) / (len(of) - 1)
+
+
+def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
+    """Clients have priority, except that a closed partition blocks their writes and must hurry."""
+    at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    sent = questions_of(at, others=4, asks=True)
+    assert spans(sent[False]) > 0.8 * 5 * 100 / TRANSFER_SHARE
+    assert spans(sent[True]) < 100 + 2 * TICK_MS
+
+
+def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
+    """Pauses must not be rounded to ticks, because bursts of pages would delay clients."""
+    at = World(ALONE, {A: [keys(40 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    sent = []
+
+    def busy(message: Any) -> None:
+        if isinstance(message, Merge) and not at.nodes[A].handover.closed:
+            sent.append(at.now_ms)
+            at.now_ms += 5
+
+    at.nodes[A].handover._givers = 5
+    at.on_sent = busy
+    while not at.published:
+        at.ask(A, Fetch([b"k0000"], [0]))
+        at.tick()
+    pauses = {later - earlier for earlier, later in pairwise(sent)}
+    assert pauses == {round(5 * 5 / TRANSFER_SHARE)}
+
+
+@pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
+def test_transfer_does_not_pause_without_clients_or_other_givers(others: int, asks: bool) -> None:
+    at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
+    assert spans(questions_of(at, others, asks)[False]) < 100 + 2 * TICK_MS
+
+
+@pytest.mark.parametrize(
+    ("machines", "receivers", "down", "duty_cycle"),
+    [
+        ("abcd", (C, C, C, C), (), 1 / 2),
+        ("abcd", (C, C, D, D), (), 1),
+        ("abcd", (C, D, C, D), (), 1),
+        ("abcd", (C, C, C, D), (), 2 / 3),
+        ("abcd", (C, C, A, A), (), 1 / 2),
+        ("abcd", (C, D, C, D), (D,), 1 / 2),
+        ("abcd", (C, C, C, C), (B,), 1),
+        ("abcd", (C, C, C, C), (C,), 1),
+        ("abcc", (C, C, D, D), (), 1 / 2),
+        ("aacd", (C, C, D, D), (), 1 / 2),
+        (("",) * 4, (C, C, D, D), (), 1 / 2),
+    ],
+)
+def test_givers_share_the_time_of_each_machine_that_they_use(
+    machines: str, receivers: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
+) -> None:
+    members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
+    requests = dict(enumerate(map(transfer_request, receivers)))
+    at = World(Ring(4, 1, MEMBERS, (A, A, B, B)), {}, transfer_requests=requests)
+    handover, placement = at.nodes[A].handover, at.placements[A]
+    handover.on_tick(0, frozenset())
+    handover.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
+    handover.on_tick(TICK_MS, frozenset())
+    handover.on_tick(2 * TICK_MS, frozenset(down))
+    assert handover._limiter._share == pytest.approx(duty_cycle)
+
+
+def test_giver_alternates_between_its_receivers() -> None:
+    """Otherwise all givers might begin with the same receiver, each at its full speed."""
+    requests = {slot: transfer_request(B if slot < 32 else C) for slot in range(64)}
+    at = World(Ring(64, 1, MEMBERS, (A,) * 64), {}, transfer_requests=requests)
+    at.run()
+    assert 6 <= [one.owner for one in at.published[0][1].values()].count(B) <= 10
+
+
+def test_ring_of_many_partitions_publishes_more_slots_together() -> None:
+    requests = {slot: transfer_request(B) for slot in range(50)}
+    at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {}, transfer_requests=requests)
+    at.run(10)
+    assert [len(slots) for _, slots in at.published] == [32, 18]
+
+
+def test_partition_written_faster_than_sent_moves_without_pauses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With pauses, too many changes would remain at closing, and the move would never finish."""
+    monkeypatch.setattr("dynamo_ray.core.repair.handover.MAX_CLOSED_MS", 300)
+    names = sorted(keys(1000))
+    at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
+    at.nodes[A].handover._givers = 8
+
+    def busy(message: Any) -> None:
+        at.now_ms += 40
+
+    at.on_sent = busy
+    written = 0
+    while not at.published:
+        for _ in range(30):
+            written += 1
+            key, put_id = names[written % len(names)], written.to_bytes(16, "big")
+            at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
+        at.tick()
+        assert at.now_ms < 60_000
+    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE, "the partition is closed only once"
+    received, left = at.disks[B][0], at.disks[A][0]  # A has started to delete its copy
+    assert received.keys() == keys(1000).keys() and received.items() >= left.items()
+
+
+def test_write_acknowledged_during_a_transfer_reaches_the_receiver() -> None:
+    at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
+    acknowledged = set()
+    for number in range(60):
+        at.tick()
+        key = b"new%d" % number
+        if at.owners() == {A} and isinstance(at.put(A, key), Minted):
+            acknowledged.add(key)
+    assert len(at.published) == 1 and acknowledged
+    assert at.disks[B][0].keys() >= MANY.keys() | acknowledged
+
+
+def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
+    at = world(20)
+
+    def write(message: Any) -> None:
+        if isinstance(message, Merge) and at.kinds.count("Merge") == 1:
+            assert isinstance(at.put(A, b"k0000"), Minted)
+
+    at.on_sent = write
+    at.run(10)
+    sent = at.disks[B][0]
+    assert at.published and sent.keys() == keys(20).keys() and sent[b"k0000"] != value_of(0)
+    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE
+
+
+def test_slots_for_different_receivers_are_published_together() -> None:
+    """One view change for many slots costs the cluster little more than one for a single slot."""
+    at = World(
+        TWO,
+        {A: [keys(5), keys(7, "l")]},
+        transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
+    )
+    copied: list[bytes] = []
+    at.on_sent = lambda message: at.nodes[A].handover.closed or copied.append(at.sent[-1][0])
+    at.run()
+    assert [node for node, _ in groupby(copied)] == [B, C, B, C], "copied, then confirmed"
+    assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
+    assert at.disks[B][0] == keys(5) and at.disks[C][1] == keys(7, "l")
+
+
+def many(count: int, held: int = 3) -> World:
+    """Return a cluster in which A must give B `count` slots, each of a different partition."""
+    ring = Ring(count, 1, MEMBERS, (A,) * count)
+    transfer_requests = {slot: transfer_request(B) for slot in range(count)}
+    return World(
+        ring, {A: [keys(held, f"p{p}-") for p in range(count)]}, transfer_requests=transfer_requests
+    )
+
+
+def test_number_of_slots_published_together_is_limited() -> None:
+    at = many(2 * MAX_BATCH_SLOTS + 1)
+    at.run()
+    assert [len(slots) for _, slots in at.published] == [MAX_BATCH_SLOTS, MAX_BATCH_SLOTS, 1]
+    assert at.disks[B] == [keys(3, f"p{p}-") for p in range(2 * MAX_BATCH_SLOTS + 1)]
+
+
+def while_another_is_copied() -> World:
+    """Return a cluster in which A has copied one slot to B and is stalled copying another to C."""
+    at = World(
+        TWO,
+        {A: [keys(5), keys(5)]},
+        transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
+    )
+    at.stalled = {C}
+    at.run(5)
+    assert at.kinds[-1] == "Merge" and "Seal" not in at.kinds
+    return at
+
+
+def test_ready_partition_takes_writes_while_another_is_copied() -> None:
+    at = while_another_is_copied()
+    assert not at.nodes[A].handover.closed and isinstance(at.put(A, b"new"), Minted)
+    at.advance(C)
+    at.run()
+    assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
+
+
+def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
+    """Waiting longer would leave more keys to send while the partition is closed."""
+    at = while_another_is_copied()
+    for number in range(2 * MAX_CHANGED_KEYS):
+        at.put(A, b"new%d" % number)
+    at.run(3)
+    assert at.published == [(A, {0: Slot(1, B)})]
+    assert len(at.disks[B][0]) == 5 + 2 * MAX_CHANGED_KEYS
+
+
+def test_restarted_receiver_is_offered_a_ready_partition_again() -> None:
+    """The receiver restarts unnoticed while the slot waits, which invalidates the first offer."""
+    at = while_another_is_copied()
+    at.start(B)
+    at.run(SILENCE_MS // TICK_MS)
+    at.advance(C)
+    at.run(3)
+    assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and at.disks[B][0] == keys(5)
+
+
+def test_ready_partition_moves_even_after_its_session_has_expired() -> None:
+    at = while_another_is_copied()
+    for _ in range(3):
+        at.tick(B, passed_ms=SESSION_MS)
+    at.advance(C)
+    at.run(3)
+    assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
+
+
+def test_sealed_slot_is_published_without_a_slow_one_after_timeout() -> None:
+    """One receiver's slow disk must not keep the other receiver's partition closed."""
+    at = World(
+        TWO,
+        {A: [keys(5), keys(5)]},
+        transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
+    )
+    at.slow = {C}
+    at.tick(A)
+    assert at.nodes[A].handover.closed == {0, 1} and not at.published
+    at.tick(A, passed_ms=MAX_SEALED_MS)
+    assert not at.published
+    at.tick(A)
+    assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].handover.closed == {1}
+    at.advance(C)
+    assert at.published[1:] == [(A, {1: Slot(1, C)})]
+
+
+def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
+    at = World(
+        TWO,
+        {A: [keys(5), keys(5)]},
+        transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
+    )
+    at.full = {C}
+    at.tick(A)
+    assert at.published == [] and at.nodes[A].handover.closed == {0}
+    at.tick(A)
+    assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].handover.closed
+
+
+def test_transfer_keeps_other_keys_of_the_receiver() -> None:
+    """The receiver must have all of the giver's keys, but may have others too."""
+    at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
+    at.run(10)
+    assert at.published and at.disks[B][0] == {**keys(3), b"other": value_of(9)}
+    assert "Fetch" not in at.kinds
+
+
+# A slot is published only after the receiver has all its data.
+
+
+def test_slot_is_published_only_after_its_receiver_has_fsynced_it() -> None:
+    at = closed(world())
+    assert not at.published and at.owners() == {A}
+    assert at.disks[B] == [{}]
+    at.advance(B)
+    assert at.disks[B] == [keys(20)]
+    assert at.published == [(A, {0: Slot(1, B)})]
+
+
+def test_slot_is_published_only_after_receiver_promised_to_keep_it() -> None:
+    at = world()
+    at.full = {B}
+    at.run(8)
+    assert "Seal" in at.kinds and not at.published
+    at.full = set()
+    at.run(20)
+    assert at.granted[B] == {0: (0, 1)} and at.published
+
+
+def test_closed_partition_refuses_writes_and_serves_reads() -> None:
+    at = closed(world())
+    assert code_of(at.put(A, b"k")) == Code.NOT_READY
+    assert code_of(at.merge(A, b"k", value_of(1))) == Code.NOT_READY
+    assert at.held(A) == keys(20)
+    assert at.ask(A, Fetch([b"k0000"], [0])) == Fetched([value_of(0)], True)
+
+
+def test_only_the_partition_that_moves_is_closed() -> None:
+    at = World(TWO, {A: [keys(5), {}]}, transfer_requests={0: transfer_request(B)})
+    closed(at)
+    assert isinstance(at.put(A, b"l", partition=1), Minted)
+
+
+def written_late(at: World) -> World:
+    """Write a key during the first comparison, and stall A's log so that the write is pending."""
+
+    def write(message: Any) -> None:
+        if isinstance(message, Compare) and not at.held(A):
+            at.stalled = {A}
+            assert at.put(A, b"late") is None
+
+    at.on_sent = write
+    at.run(10)
+    assert step_of(at) == "closing" and at.kinds == ["Offer", "Compare"]
+    return at
+
+
+def test_last_comparison_waits_until_earlier_writes_are_logged() -> None:
+    at = written_late(world(0))
+    at.advance(A)
+    at.run(3)
+    assert b"late" in at.disks[B][0] and at.published
+
+
+def test_last_comparison_waits_until_earlier_writes_are_hashed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    at = written_late(world(0))
+    at.advance(A)
+    with monkeypatch.context() as patch:
+        patch.setattr(at.nodes[A].replica.forest, "is_up_to_date", lambda partition: False)
+        at.run(5)
+        assert step_of(at) == "closing" and "Seal" not in at.kinds
+    at.run(3)
+    assert b"late" in at.disks[B][0] and at.published
+
+
+def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
+    at = written_late(world(0))
+    at.lost = (Merge,)
+    at.advance(A)
+    at.run(3)
+    assert at.kinds[-1] == "Merge" and not at.published and not at.nodes[A].handover.closed
+    at.lost = ()
+    at.run(20)
+    assert b"late" in at.disks[B][0] and at.published
+
+
+# Failed moves are retried.
+
+
+def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
+    at = closed(world())
+    at.tick(A, passed_ms=MAX_CLOSED_MS - 2 * 100)
+    assert code_of(at.put(A, b"k")) == Code.NOT_READY
+    at.tick(A, passed_ms=3 * 100)
+    assert isinstance(at.put(A, b"k"), Minted)
+    assert at.owners() == {A} and not at.published
+
+
+def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
+    """The receiver lacks the writes since the reopening, so publishing would lose them."""
+    at = closed(world())
+    at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
+    assert isinstance(at.put(A, b"new"), Minted)
+    at.advance(B)
+    assert not at.published
+    at.run(30)
+    assert at.published and b"new" in at.disks[B][0]
+
+
+@pytest.mark.parametrize("kind", [Offer, Compare, Merge, Seal])
+def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[Any]) -> None:
+    at = world()
+    at.lost = (kind,)
+    at.run(RETRY_MS // 100)
+    assert not at.published and not at.nodes[A].handover.closed
+    assert at.kinds.count(kind.__name__) == 1, "no immediate retry"
+    at.lost = ()
+    at.run(30)
+    assert at.published and at.disks[B] == [keys(20)]
+
+
+@pytest.mark.parametrize("kind", [Offered, Merged, Sealed])
+def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any]) -> None:
+    at = world()
+    at.muted = (kind,)
+    at.run(RETRY_MS // 100)
+    assert at.owners() == {A} and not at.published and not at.nodes[A].handover.closed
+    assert isinstance(at.put(A, b"since"), Minted)
+    at.muted = ()
+    at.run(30)
+    assert b"since" in at.disks[B][0]
+    at.tell()
+    assert at.owners() == {B}
+
+
+def test_unreachable_receiver_gets_no_offer() -> None:
+    at = world()
+    at.away = frozenset({B})
+    at.run(20)
+    assert at.sent == []
+    at.away = frozenset()
+    at.run(10)
+    assert at.published
+
+
+def test_partition_reopens_at_once_if_its_receiver_is_unreachable() -> None:
+    at = closed(world())
+    at.away = frozenset({B})
+    at.tick(A)
+    assert not at.nodes[A].handover.closed
+    assert isinstance(at.put(A, b"k"), Minted)
+
+
+def test_other_slots_go_first_after_a_failed_transfer() -> None:
+    at = World(
+        TWO,
+        {A: [keys(5), keys(5)]},
+        transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
+    )
+    at.lost = (Offer,)
+    at.tick(A)
+    at.lost = ()
+    at.run(8)
+    assert at.published == [(A, {1: Slot(1, C)})]
+    at.run(20)
+    assert len(at.published) == 2
+
+
+def test_slot_is_not_published_if_the_disk_of_its_giver_is_full() -> None:
+    at = world()
+    at.full = {A}
+    at.run(30)
+    assert "Seal" in at.kinds and at.owners() == {A} and not at.nodes[A].handover.closed
+    at.full = set()
+    at.run(30)
+    assert at.published == [(A, {0: Slot(1, B)})]
+
+
+def test_doubted_partition_is_not_transferred() -> None:
+    """The giver may lack acknowledged writes, but the receiver would count as complete."""
+    at = world()
+    at.nodes[A].replica.doubted = frozenset({0})
+    at.run(40)
+    assert "Seal" not in at.kinds and not at.published
+    at.nodes[A].replica.doubted = frozenset()
+    at.run(30)
+    assert at.published
+
+
+def test_restarted_giver_does_not_resend_keys_the_receiver_has() -> None:
+    at = closed(world())
+    at.start(A)
+    assert not at.nodes[A].handover.closed
+    at.advance(B)
+    assert not at.published
+    sent = at.kinds.count("Merge")
+    at.run(30)
+    assert at.published and at.kinds.count("Merge") == sent, "no key is sent twice"
+
+
+def test_restarted_receiver_gets_the_keys_that_it_lost() -> None:
+    """An offer token from before the restart is invalid, because copied data may be lost."""
+    at = closed(world())
+    at.start(B)
+    at.slow = set()
+    at.run(60)  # the Seal was lost in the restart and is never answered
+    assert at.disks[B] == [keys(20)]
+    assert at.published == [(A, {0: Slot(1, B)})]
+
+
+# Transfer requests that change during a move.
+
+
+def test_cancelled_transfer_request_reopens_the_partition() -> None:
+    at = closed(world())
+    at.learn(A, View(transfer_requests={0: transfer_request(A, stamp=b"2")}))
+    assert not at.nodes[A].handover.closed
+    at.advance(B)
+    at.run(3)
+    assert at.published == [(A, {0: Slot(1, A)})]
+    at.tell()
+    assert at.owners() == {A}
+    at.run(5)
+    assert at.disks[B] == [{}], "the receiver deletes its partial copy"
+
+
+def test_later_transfer_request_for_another_receiver_wins() -> None:
+    at = closed(world())
+    at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
+    at.advance(B)
+    at.tell()
+    at.run(20)
+    assert at.published == [(A, {0: Slot(1, C)})] and at.disks[C] == [keys(20)]
+
+
+def test_transfer_starts_over_if_its_receiver_changes() -> None:
+    at = world()
+    at.stalled = {B}
+    at.run(5)
+    assert step_of(at) == "copying" and at.kinds[-1] == "Merge"
+    at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
+    at.sent.clear()
+    at.advance(B)
+    at.run(10)
+    assert at.published == [(A, {0: Slot(1, C)})] and at.disks[C] == [keys(20)]
+    assert {node for node, _ in at.sent} == {C}
+
+
+def test_transfer_request_during_publication_has_no_effect() -> None:
+    at = world()
+    node = at.nodes[A]
+    at.slow = {A}
+    at.run(8)
+    at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
+    assert node.handover.closed == {0} and step_of(at) == "publishing"
+    at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
+    assert node.handover.closed == {0}
+    at.advance(A)
+    assert at.published == [(A, {0: Slot(1, B)})] and not node.handover.closed
+
+
+def test_slot_is_published_only_once_while_the_disk_is_slow() -> None:
+    at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(A)})
+    at.slow = {A}
+    at.run(5)
+    at.advance(A)
+    assert at.published == [(A, {0: Slot(1, A)})]
+
+
+# Inherited slots.
+
+
+def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
+    at = World(SHARED, {B: [keys(3)]})
+    at.learn(C, View(ends={A: C}))
+    assert at.placements[C].ring.owners(0) == (C, B)
+    assert at.nodes[C].handover.closed == {0}
+    at.tick(C)
+    assert not at.published and code_of(at.put(C, b"k")) == Code.NOT_READY
+    for node in (D, B):
+        at.learn(node, at.placements[C].view)
+    at.nodes[C].on_peer_view(D, at.placements[D].view)
+    at.tick(C)
+    assert not at.published, "D knows the replacement, but owner B does not"
+    at.nodes[C].on_peer_view(B, View())
+    at.tick(C)
+    assert not at.published, "B's view lacks the replacement"
+    at.nodes[C].on_peer_view(B, at.placements[B].view)
+    at.tick(C)
+    assert at.published == [(C, {0: Slot(LINE, C)})]
+    at.nodes[C].on_peer_view(B, View(ends={A: C}))
+    assert code_of(at.put(C, b"k")) == Code.NOT_READY, "B has not seen the published slot"
+    at.tell(B, C)
+    at.nodes[C].on_peer_view(B, at.placements[B].view)
+    assert not at.nodes[C].handover.closed and isinstance(at.put(C, b"k"), Minted)
+
+
+def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
+    """Until then, the other owners may accept writes whose quorum counts the replaced node."""
+    at = World(SHARED, {B: [keys(3)]})
+    at.learn(C, View(ends={A: C}))
+    node = at.nodes[C]
+    assert 0 in node.replica.in_doubt and 0 not in node.to_rebuild
+    at.tell(B, C)
+    node.on_peer_view(B, at.placements[B].view)
+    at.tick(C)
+    assert at.published and 0 not in node.to_rebuild
+    at.tell(B, C)
+    node.on_peer_view(B, at.placements[B].view)
+    assert 0 in node.to_rebuild
+
+
+def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:
+    at = World(SHARED, {B: [keys(3)]})
+    at.learn(C, View(ends={A: C}, slots={0: Slot(LINE, C)}))
+    at.start(C)
+    node = at.nodes[C]
+    for doubted in (frozenset({0}), frozenset[int]()):  # as recovery would report it
+        node.replica.doubted = doubted
+        node.on_placement(at.placements[C])
+        assert node.handover.closed == doubted, "only a doubted partition is closed"
+
+
+def test_replacement_waits_until_the_present_owners_know_it() -> None:
+    at = World(SHARED, {B: [keys(3)]})
+    at.learn(C, View(ends={A: C}))
+    at.nodes[C].on_peer_view(B, View(ends={A: C}))
+    at.learn(C, View(slots={1: Slot(1, D)}))
+    assert at.placements[C].ring.owners(0) == (C, D)
+    at.tick(C)
+    assert not at.published, "the new owner D does not know the replacement"
+
+
+def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
+    at = World(SHARED, {B: [keys(3)]}, transfer_requests={0: transfer_request(D)})
+    at.learn(C, View(ends={A: C}))
+    for _ in range(5):
+        at.tick(C)
+    assert "Offer" not in at.kinds
+    at.tell()
+    at.nodes[C].on_peer_view(B, at.placements[B].view)
+    at.run(10)
+    assert at.published == [(C, {0: Slot(LINE, C)})], "the transfer request is outdated by then"
+
+
+def with_receiver_that_knows_another_ring() -> World:
+    at = World(SHARED, {A: [keys(3)]}, transfer_requests={0: transfer_request(C)})
+    at.learn(C, View(slots={1: Slot(1, D)}))
+    return at
+
+
+def test_move_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
+    at = with_receiver_that_knows_another_ring()
+    at.tick(A)
+    assert at.kinds == ["Offer"]
+    at.tick(C)
+    assert at.kinds.count("Offer") == 2
+
+
+def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.MonkeyPatch) -> None:
+    at = with_receiver_that_knows_another_ring()
+    monkeypatch.setattr(at, "tell", lambda *nodes: None)
+    at.run(10 * RETRY_MS // TICK_MS)
+    assert 10 <= at.kinds.count("Offer") <= 16
+
+
+@pytest.mark.parametrize(("count", "offers"), [(3, 3), (PAGE_KEYS + 1, 1)])
+def test_small_slots_are_offered_ahead_but_copied_one_at_a_time(count: int, offers: int) -> None:
+    held = [keys(count) if partition < 5 else {} for partition in range(1024)]
+    requests = {slot: transfer_request(B) for slot in range(5)}
+    at = World(Ring(1024, 1, MEMBERS, (A,) * 1024), {A: held}, transfer_requests=requests)
+    at.stalled = {B}
+    at.run(2)
+    assert (at.kinds.count("Offer"), at.kinds.count("Merge")) == (offers, 1)
+    at.advance(B)
+    at.run()
+    assert at.disks[B] == held and all(at.owners(slot) == {B} for slot in requests)

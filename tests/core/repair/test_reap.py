@@ -1,0 +1,346 @@
+"""Tests of the reaper, which removes tombstones once all nodes confirm (rule joint-removal)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.membership.ring import Member, Ring
+from dynamo_ray.core.messages.messages import Code, Merge, Merged, Persist, Refused
+from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
+from dynamo_ray.core.node.node import Fsync, Node, SendReply, SendToPeer
+from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.repair.reap import COST_PER_TICK, KEYS_PER_SLICE
+from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.repair.sync import AntiEntropy
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.core.versions.version import Kind, decode, digest
+from tests.core.histories import dot, incarnation, node_id, placement, state, version, writer
+
+A, B, C, D = map(node_id, "abcd")
+RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C, D)), (A, B, C))
+TIMES = Times(timeout_s=0.5, timeout_max_s=1.0, linger_s=1.0, purge_s=3600.0, grace_s=100.0)
+SETTINGS = Settings(partitions=1, times=TIMES)
+MESSAGE_MS = 4_000
+GRACE_MS, HOUR_MS = 100_000, 3_600_000
+GONE = version(dot("a", 2), None)._replace(wall_ms=1_000)
+TOMBSTONE = state(GONE)
+LATE = 1_000 + GRACE_MS
+NOBODY: frozenset[bytes] = frozenset()
+
+
+def node(me: bytes = A, **held: bytes) -> Node:
+    """Return a node that holds the given keys and states, all of them fsynced."""
+    maps = [{key.encode(): value for key, value in held.items()}]
+    owned = frozenset({0}) if me in RING.owners(0) else frozenset[int]()
+    result = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
+    alone = Ring(1, 1, (Member(me, "me"),), (me,))
+    no_rounds = RepairSchedule(me, alone, TIMES.repair_s)
+    result.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
+    result.on_incarnation(incarnation(1))
+    return result
+
+
+def questions(out: list[Any]) -> dict[bytes, Any]:
+    """Return the requests to other nodes among the effects, by target node."""
+    return {effect.node: effect.message for effect in out if isinstance(effect, SendToPeer)}
+
+
+def answered(at: Node, asked: dict[bytes, Any], same: bool = True) -> list[Any]:
+    """Answer each confirmation request with `same`, and return the effects of the last answer."""
+    out: list[Any] = []
+    for other, message in asked.items():
+        out = at.on_peer(other, message, Confirmed([same] * len(message.keys)))
+    return out
+
+
+def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
+    """Confirm both rounds of a reap at all nodes, and return the effects of the last answer."""
+    first = questions(at.on_tick(now_ms, wall_ms, NOBODY))
+    assert set(first) == {B, C, D}
+    assert answered(at, first) == []
+    at.on_tick(now_ms, wall_ms, NOBODY)
+    second = questions(at.on_tick(now_ms + MESSAGE_MS, wall_ms, NOBODY))
+    assert set(second) == {B, C, D}
+    return answered(at, second)
+
+
+def test_tombstone_is_removed_at_all_owners_after_two_confirmations() -> None:
+    at = node(k=TOMBSTONE)
+    out = reaped(at)
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert questions(out) == {B: reap, C: reap}
+    assert [e for e in out if isinstance(e, Persist)] == [Persist(1, [0], [b"k"], [None], ())]
+    assert at.replica.maps[0] == {}
+
+
+def test_second_confirmation_waits_until_older_messages_have_expired() -> None:
+    at = node(k=TOMBSTONE)
+    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
+    assert at.on_tick(50, LATE, NOBODY) == []  # the wait starts at the tick after the answers
+    assert at.on_tick(50 + MESSAGE_MS - 1, LATE, NOBODY) == []
+    assert questions(at.on_tick(50 + MESSAGE_MS, LATE, NOBODY))
+
+
+def test_reaper_skips_live_keys_and_tombstones_within_grace_time() -> None:
+    at = node(k=TOMBSTONE, alive=state(version(dot("a", 1), b"v")))
+    assert at.on_tick(0, LATE - 1, NOBODY) == []
+    (asked,) = set(map(str, questions(at.on_tick(0, LATE, NOBODY)).values()))
+    assert "alive" not in asked
+
+
+def test_only_the_first_owner_of_a_partition_starts_a_reap() -> None:
+    for other in (B, C):
+        assert node(other, k=TOMBSTONE).on_tick(0, LATE, NOBODY) == []
+    assert not questions(node(D, k=TOMBSTONE).on_tick(0, LATE, NOBODY))
+
+
+@pytest.mark.parametrize("away", [B, D], ids=["an owner", "any member"])
+def test_tombstone_is_not_reaped_while_any_member_is_away(away: bytes) -> None:
+    at = node(k=TOMBSTONE)
+    assert at.on_tick(0, LATE, frozenset({away})) == []
+    first = questions(at.on_tick(1, LATE, NOBODY))
+    at.on_tick(2, LATE, frozenset({away}))
+    assert answered(at, first) == []
+    assert questions(at.on_tick(3, LATE, NOBODY))  # the reap starts over
+    assert at.on_tick(4 + MESSAGE_MS, LATE, NOBODY) == []
+
+
+@pytest.mark.parametrize("end", [Confirmed([False]), Refused(Code.NOT_READY), None])
+@pytest.mark.parametrize("who", [B, D])
+def test_tombstone_stays_if_a_member_denies_or_does_not_answer(who: bytes, end: Any) -> None:
+    at = node(k=TOMBSTONE)
+    first = questions(at.on_tick(0, LATE, NOBODY))
+    at.on_peer(who, first[who], end)
+    for other in {B, C, D} - {who}:
+        assert at.on_peer(other, first[other], Confirmed([True])) == []
+    again = questions(at.on_tick(1, LATE, NOBODY))
+    assert set(again) == {B, C, D} and answered(at, again) == [], "the reap starts over"
+    assert at.replica.maps[0] == {b"k": TOMBSTONE}
+
+
+def test_tombstone_stays_if_the_second_confirmation_is_denied() -> None:
+    at = node(k=TOMBSTONE)
+    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
+    at.on_tick(0, LATE, NOBODY)
+    second = questions(at.on_tick(MESSAGE_MS, LATE, NOBODY))
+    assert answered(at, second, same=False) == []
+    assert at.replica.maps[0] == {b"k": TOMBSTONE}
+
+
+def test_answer_to_an_abandoned_confirm_does_not_count_for_the_next() -> None:
+    at = node(k=TOMBSTONE)
+    first = questions(at.on_tick(0, LATE, NOBODY))
+    at.on_tick(1, LATE, frozenset({D}))
+    second = questions(at.on_tick(2, LATE, NOBODY))
+    assert first[B] == second[B]
+    assert answered(at, first) == []
+    at.on_tick(3, LATE, NOBODY)
+    assert at.on_tick(3 + MESSAGE_MS, LATE, NOBODY) == []  # the second request is still open
+
+
+# Answers to confirmation requests.
+
+
+def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
+    at.on_tick(0, LATE, frozenset(RING.owners(0)))
+    out = at.on_request("a", Confirm([key], [0], [digest(held)]), 0, 0, 0)
+    (reply,) = [e.message for e in out + at.on_synced(99) if isinstance(e, SendReply)]
+    return reply.same
+
+
+def test_an_owner_confirms_exactly_what_it_holds() -> None:
+    at = node(B, k=TOMBSTONE)
+    assert confirm(at, TOMBSTONE) == [True]
+    assert confirm(at, state(GONE, also_seen=[dot("b", 1)])) == [False]
+    assert confirm(at, TOMBSTONE, b"other") == [False]
+    at.replica.doubted = frozenset({0})
+    assert confirm(at, TOMBSTONE) == [False]
+
+
+def test_owner_with_a_hint_for_the_key_does_not_confirm() -> None:
+    at = node(B, k=TOMBSTONE)
+    at.replica.hints.add(C, b"k", 0, len(TOMBSTONE))
+    assert confirm(at, TOMBSTONE) == [False]
+
+
+def test_member_that_is_no_owner_confirms_only_if_it_lacks_the_key() -> None:
+    assert confirm(node(D), TOMBSTONE) == [True]
+    at = node(D, k=TOMBSTONE)
+    at.replica.hints.add(C, b"k", 0, len(TOMBSTONE))
+    assert confirm(at, TOMBSTONE) == [False]
+
+
+def test_owner_does_not_confirm_a_tombstone_too_young_by_its_clock() -> None:
+    at = node(B, k=TOMBSTONE)
+    at.on_tick(0, LATE - 1, NOBODY)
+    (reply,) = at.on_request("a", Confirm([b"k"], [0], [digest(TOMBSTONE)]), 0, 0, 0)
+    assert reply.message.same == [False]
+
+
+def test_key_that_changes_during_the_last_confirmation_is_not_reaped() -> None:
+    """The key changes at the reaping node, while the others still hold the confirmed state."""
+    live = version(dot("a", 5), b"v")
+    held = state(live, also_seen=[dot("b", 1)])
+    at = node(k=held)
+    answered(at, questions(at.on_tick(0, LATE, NOBODY)))
+    at.on_tick(0, LATE, NOBODY)
+    second = questions(at.on_tick(MESSAGE_MS, LATE, NOBODY))
+    deleted = state(version(dot("a", 6), None), also_seen=[dot("a", 5), dot("b", 1)])
+    at.on_request("co", Merge([b"k"], [0], [deleted]), 0, 0, 0)
+    assert answered(at, second) == []
+
+
+def test_confirmation_of_wrong_length_is_dropped_and_requested_again() -> None:
+    at = node(k=TOMBSTONE)
+    first = questions(at.on_tick(0, LATE, NOBODY))
+    assert at.on_peer(B, first[B], Confirmed([])) == []
+    assert questions(at.on_tick(1, LATE, NOBODY))
+
+
+def test_confirmation_waits_until_the_tombstone_is_fsynced() -> None:
+    at = node(B)
+    at.on_tick(0, LATE, NOBODY)
+    at.on_request("co", Merge([b"k"], [0], [TOMBSTONE]), 0, 0, 0)
+    request = Confirm([b"k"], [0], [digest(TOMBSTONE)])
+    assert at.on_request("a", request, 0, 0, 0) == []
+    (reap, fsync) = at.on_appended(1)
+    assert reap.to == "co" and fsync == Fsync()
+    assert at.on_synced(1) == [SendReply("a", Confirmed([True]))]
+
+
+def test_key_changed_since_its_confirmation_is_not_removed() -> None:
+    at = node(B, k=TOMBSTONE)
+    newer = state(version(dot("b", 1), b"v"), also_seen=[dot("a", 2)])
+    at.on_request("co", Merge([b"k"], [0], [newer]), 0, 0, 0)
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert at.on_request("a", reap, 0, 0, 0) == [SendReply("a", Merged())]
+    assert at.replica.maps[0] == {b"k": newer}
+
+
+def test_reap_is_logged_before_its_answer_and_undone_on_failure() -> None:
+    at = node(B, k=TOMBSTONE)
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert at.on_request("a", reap, 0, 0, 0) == [Persist(1, [0], [b"k"], [None], ())]
+    at.on_append_failed()
+    assert at.replica.maps[0] == {b"k": TOMBSTONE}
+
+
+# Removal of clock entries (rule bounded-clocks) and of expired values (rule dated-versions).
+
+
+def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
+    live = version(dot("a", 5), b"v")
+    held = state(live, also_seen=[dot("b", 1), dot("c", 7)])
+    at = node(k=held)
+    out = reaped(at)
+    reap = Reap([b"k"], [0], [digest(held)], [writer("b") + writer("c")])
+    assert questions(out) == {B: reap, C: reap}
+    assert at.replica.maps[0] == {b"k": state(live)}
+
+
+def test_expired_value_is_purged_after_an_hour_with_the_same_digest() -> None:
+    held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
+    at = node(B, k=held)
+    assert at.on_tick(0, 5_000 + HOUR_MS - 1, NOBODY) == []
+    (record,) = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    (purged_state,) = record.states
+    assert at.replica.maps[0] == {b"k": purged_state} and len(purged_state) < len(held)
+    assert decode(purged_state).versions[0].kind == Kind.PURGED
+    assert digest(purged_state) == digest(held)
+
+
+def test_purge_of_an_expired_hinted_copy_frees_hint_space() -> None:
+    held = state(version(dot("a", 1), b"v" * 100)._replace(expiry_ms=5_000))
+    at = node(D, k=held)
+    at.replica.load_hints({b"k": B})
+    _, record = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    assert record.hints == [B] and len(record.states[0]) < len(held)
+    limit = SETTINGS.limits.hint_bytes - len(record.states[0])
+    assert at.replica.hints.has_room(limit) and not at.replica.hints.has_room(limit + 1)
+
+
+def test_an_expired_value_is_reaped_like_a_tombstone() -> None:
+    held = state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000))
+    at = node(k=held)
+    at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+    at.on_synced(1)
+    reaped(at, 1, 5_000 + HOUR_MS + GRACE_MS)
+    assert at.replica.maps[0] == {}
+
+
+def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
+    big = b"v" * (COST_PER_TICK // 4)
+    held = {
+        f"k{i}": state(version(dot("a", i + 1), big)._replace(expiry_ms=5_000)) for i in range(20)
+    }
+    at = node(B, **held)
+    shares = []
+    for _ in range(20):
+        out = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+        shares.append(sum(len(e.keys) for e in out if isinstance(e, Persist)))
+    assert sum(shares) == 20 and max(shares) <= 5
+
+
+def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
+    """Large live values come first in each scan, and must not use up every tick's budget."""
+    lives = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
+    held = {f"a{i:02}": state(lives) for i in range(20)}
+    expired = state(version(dot("b", 1), b"v" * 100)._replace(expiry_ms=5_000))
+    held |= {f"b{i:02}": expired for i in range(20)}
+    at = node(B, **held)
+    purged = 0
+    for _ in range(6):
+        out = at.on_tick(0, 5_000 + HOUR_MS, NOBODY)
+        purged += sum(len(e.keys) for e in out if isinstance(e, Persist))
+    assert purged == 20
+
+
+def test_scattered_tombstones_are_confirmed_in_one_batch() -> None:
+    alive = state(version(dot("a", 1), b"v"))
+    held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_PER_SLICE)}
+    at = node(**held)
+    asked = [questions(at.on_tick(now, LATE, NOBODY)) for now in range(50)]
+    (request,) = {id(one) for ask in asked for one in ask.values()}
+    batch = at.reaper._confirming
+    assert request and len(batch.keys) == 8
+
+
+def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
+    """The keys per tick grow with the key count, so that a scan takes at most about 100 ticks."""
+    alive = state(version(dot("a", 1), b"v"))
+    for count, ticks in ((30_000, range(95, 106)), (300, range(25, 35))):
+        at = node(**{f"k{i:05}": alive for i in range(count)}, last=TOMBSTONE)
+        needed = next(now for now in range(1000) if questions(at.on_tick(now, LATE, NOBODY)))
+        assert needed in ticks
+
+
+def test_old_life_of_a_key_is_not_resumed_after_a_reap() -> None:
+    """A backup restores life 1, and life 2 is reaped from the clock. Neither may mint again."""
+    live = version(dot("b", 1), b"v")
+    held = state(live, also_seen=[dot("a", 1, life=1), dot("a", 1, life=2)])
+    at = node(k=held)
+    # This node began both lives.
+    assert [at.replica.lives.next_life()[-1] for _ in range(2)] == [1, 2]
+    writers = writer("a", life=2)
+    reap = Reap([b"k"], [0], [digest(held)], [writers])
+    at.on_request("a", reap, 0, 0, 0)
+    left = at.replica.maps[0][b"k"]
+    assert at.replica.lives.next_dot(b"k", left).writer not in (writer("a"), writers)
+
+
+def test_many_tombstones_are_all_removed() -> None:
+    count = 3 * KEYS_PER_SLICE + 7
+    at = node(**{f"k{i}": state(GONE._replace(dot=dot("a", i + 1))) for i in range(count)})
+    now = 0
+    while at.replica.maps[0]:
+        now += 500
+        assert now < 100_000
+        at.on_appended(at.replica.queue.last)
+        at.on_synced(at.replica.queue.last)
+        for other, message in questions(at.on_tick(now, LATE, NOBODY)).items():
+            reply = Confirmed([True] * len(message.keys))
+            for owner, reap in questions(at.on_peer(other, message, reply)).items():
+                at.on_peer(owner, reap, Merged())

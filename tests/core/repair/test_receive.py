@@ -1,0 +1,328 @@
+"""Tests of receiving slots: promises to keep a slot, and deletion of leftover copies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.membership.membership import Slot, View
+from dynamo_ray.core.messages.messages import Code, Merge, Minted, Persist, Refused
+from dynamo_ray.core.messages.repair import Compare, Offer, Offered, Seal, Sealed
+from dynamo_ray.core.node.node import Fsync, SendReply
+from dynamo_ray.core.repair.receive import KEYS_PER_TICK, SESSION_MS, Grant
+from tests.core.moving import (
+    ALONE,
+    CLIENT,
+    SHARED,
+    A,
+    B,
+    C,
+    D,
+    World,
+    keys,
+    transfer_request,
+    value_of,
+)
+
+FIRST, SECOND = Offer(0, 0, 1), Offer(0, 1, 1)
+
+
+def offered(at: World, node: bytes, offer: Offer = FIRST) -> bytes:
+    """Send an offer to the node, assert that it is accepted, and return its token."""
+    answer = at.ask(node, offer)
+    assert isinstance(answer, Offered)
+    return answer.token
+
+
+def seal(offer: Offer, token: bytes) -> Seal:
+    return Seal(offer.partition, offer.slot, offer.generation, token)
+
+
+def code_of(answer: Any) -> int | None:
+    return answer.code if isinstance(answer, Refused) else None
+
+
+def moved(held_by: bytes = A) -> World:
+    """Return a cluster in which all nodes know that A's only slot has moved to B."""
+    at = World(ALONE, {held_by: [keys(3)]})
+    at.learn(A, View(slots={0: Slot(1, B)}))
+    at.nodes[A].replica.handed_over[0] = B
+    at.tell()
+    return at
+
+
+# Promises.
+
+
+def test_owner_refuses_the_offer_of_a_second_copy() -> None:
+    at = World(SHARED, {})
+    assert code_of(at.ask(B, FIRST)) == Code.BAD_REQUEST
+
+
+def test_slot_is_sealed_only_with_the_token_of_its_offer() -> None:
+    at = World(ALONE, {})
+    token = offered(at, B)
+    assert code_of(at.ask(B, seal(FIRST, b"another"))) == Code.NOT_READY
+    assert at.granted[B] == {}
+    assert at.ask(B, seal(FIRST, token)) == Sealed()
+    assert at.granted[B] == {0: (0, 1)}
+
+
+def test_a_later_offer_makes_the_earlier_one_void() -> None:
+    at = World(SHARED, {})
+    first, second = offered(at, C, FIRST), offered(at, C, SECOND)
+    assert code_of(at.ask(C, seal(FIRST, first))) == Code.NOT_READY
+    assert at.ask(C, seal(SECOND, second)) == Sealed()
+
+
+def test_partition_promised_to_one_giver_is_refused_to_another() -> None:
+    at = World(SHARED, {})
+    at.ask(C, seal(FIRST, offered(at, C, FIRST)))
+    assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
+    later = Offer(0, 0, 2)
+    assert code_of(at.ask(C, later)) == Code.NOT_READY, "another generation of the slot"
+    assert at.ask(C, seal(FIRST, offered(at, C, FIRST))) == Sealed(), "the same giver may retry"
+
+
+def test_receiver_takes_a_partition_from_only_one_of_two_givers() -> None:
+    """The second transfer request is cancelled, because C would get two copies of the partition."""
+    at = World(
+        SHARED,
+        {A: [keys(5)], B: [keys(5)]},
+        transfer_requests={0: transfer_request(C), 1: transfer_request(C)},
+    )
+    at.run(1)
+    assert len(at.published) == 1
+    at.tell()
+    at.run(20)
+    (_, given), (stays, cancellations) = at.published
+    assert list(cancellations.values()) == [Slot(1, stays)] and cancellations.keys().isdisjoint(
+        given
+    )
+    at.tell()
+    assert sorted(at.placements[D].ring.owners(0)) in ([A, C], [B, C])
+
+
+def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
+    """This holds at any durability level, as the giver deletes its copy (rule durable-release)."""
+    at = World(ALONE, {})
+    token, node, epoch = offered(at, B), at.nodes[B], at.placements[B].ring.epoch_of(0)
+    (record, *_) = node.on_request(CLIENT, Merge([b"k"], [0], [value_of(1)]), 0, 0, 0, epoch)
+    assert isinstance(record, Persist) and node.on_appended(record.position)
+    (grant,) = node.on_request(CLIENT, seal(FIRST, token), 0, 0, 0, epoch)
+    assert grant == Grant(CLIENT, 0, 0, 1)
+    assert node.on_granted(grant, True) == [Fsync()], "the fsync is requested immediately"
+    assert node.on_synced(record.position) == [SendReply(CLIENT, Sealed())]
+
+
+def test_node_that_became_an_owner_since_the_offer_refuses_the_seal() -> None:
+    at = World(SHARED, {})
+    token = offered(at, C, SECOND)
+    at.learn(C, View(slots={0: Slot(1, C)}))
+    assert code_of(at.ask(C, seal(SECOND, token))) == Code.BAD_REQUEST
+
+
+def test_seal_is_refused_if_the_promise_cannot_be_stored() -> None:
+    at = World(ALONE, {})
+    token = offered(at, B)
+    at.full = {B}
+    assert code_of(at.ask(B, seal(FIRST, token))) == Code.READ_ONLY
+
+
+def test_a_promise_outlives_a_restart() -> None:
+    at = World(SHARED, {C: [keys(3)]})
+    at.ask(C, seal(FIRST, offered(at, C)))
+    at.start(C)
+    at.run(5)
+    assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
+    assert at.held(C) == keys(3), "C may already be the owner"
+    assert at.nodes[C].receiver.must_keep(0)
+
+
+def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
+    """The promise ends no matter which node owns the slot in that generation."""
+    at = World(SHARED, {C: [keys(3)]})
+    at.ask(C, seal(FIRST, offered(at, C)))
+    at.learn(C, View(slots={1: Slot(5, D)}))
+    at.tick(C)
+    assert at.held(C) == keys(3), "a change to another slot has no effect"
+    at.learn(C, View(slots={0: Slot(1, A)}))
+    at.run(5)
+    assert at.held(C) == {} == at.disks[C][0]
+    assert isinstance(at.ask(C, Offer(0, 0, 2)), Offered)
+
+
+def test_offer_is_void_after_the_slot_changed_hands() -> None:
+    at = World(SHARED, {})
+    token = offered(at, C)
+    at.learn(C, View(slots={0: Slot(1, D)}))
+    assert code_of(at.ask(C, seal(FIRST, token))) == Code.NOT_READY
+
+
+def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
+    at = World(ALONE, {})
+    tokens = [offered(at, B), offered(at, B)]
+    at.start(B)
+    tokens.append(offered(at, B))
+    assert len(set(tokens)) == 3
+
+
+def test_node_without_an_incarnation_refuses_offers() -> None:
+    """It could only issue a token of an earlier incarnation, whose data may be lost."""
+    at = World(ALONE, {})
+    at.nodes[B].replica.lives.end()
+    assert code_of(at.ask(B, FIRST)) == Code.NOT_READY
+
+
+def test_offer_made_before_the_first_tick_survives_it() -> None:
+    """The offer must not be dated to time 0, or it would expire at the first tick."""
+    at = World(ALONE, {B: [keys(3)]})
+    at.now_ms = 2 * SESSION_MS
+    token = offered(at, B)
+    at.tick(B)
+    assert at.held(B) == keys(3) and at.ask(B, seal(FIRST, token)) == Sealed()
+
+
+# Leftover copies.
+
+
+def test_giver_deletes_its_copies_after_the_slot_has_moved() -> None:
+    at = moved()
+    at.run(3)
+    assert at.held(A) == {} == at.disks[A][0]
+
+
+def test_owner_keeps_its_copies() -> None:
+    at = World(ALONE, {A: [keys(3)]})
+    at.run(5)
+    assert at.held(A) == keys(3)
+
+
+def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
+    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
+    at.nodes[B].replica.handed_over[0] = A
+    at.tick(B)
+    assert len(at.held(B)) == 10
+    at.tick(B)
+    at.tick(B)
+    assert at.held(B) == {}
+
+
+def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
+    """After a failed move or a replacement, the stray copies may be the only ones."""
+    at = World(SHARED, {C: [keys(3)]})
+    at.away = frozenset({B})
+    at.run(3)
+    assert at.held(A) == keys(3) == at.held(C) and at.held(B) == {}
+    at.away = frozenset()
+    at.run(3)
+    assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
+
+
+def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
+    at = World(ALONE, {A: [keys(3)]})
+    node = at.nodes[A]
+    assert node.strays == 0
+    at.learn(A, View(slots={0: Slot(1, B)}))
+    assert node.strays == 1 and not len(at.nodes[A].replica.hints)
+    at.nodes[A].replica.handed_over[0] = B
+    assert node.strays == 0
+
+
+def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:
+    at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(B)})
+    while not at.published:
+        at.tick()
+    at.sent.clear()
+    at.run(3)
+    assert at.held(A) == {} and "Merge" not in at.kinds
+    at.learn(A, View(slots={0: Slot(2, A)}))
+    assert not at.nodes[A].replica.handed_over, "the slot is back at A"
+
+
+def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
+    """With N = 1, the giver's leftover copy is the last one and must not be deleted."""
+    at = moved()
+    at.away = frozenset({B})
+    at.learn(A, View(ends={B: C}))
+    at.tell()
+    at.run(3)
+    assert at.held(C) == keys(3) and at.held(A) == {}
+
+
+def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
+    """The giver relies on these copies, although they first arrived as hints for another owner."""
+    at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
+    for key in keys(3):
+        at.nodes[C].replica.hints.add(B, key, 0, 10)
+    token = offered(at, C)
+    at.run(3)
+    assert at.held(B) == keys(3) == at.held(C) and not len(at.nodes[C].replica.hints)
+    assert isinstance(at.ask(C, seal(FIRST, token)), Sealed)
+
+
+def test_copies_with_hints_are_not_deleted_with_the_rest() -> None:
+    at = moved()
+    at.nodes[A].replica.hints.add(B, b"k0001", 0, 10)
+    at.away = frozenset({B, C, D})
+    at.run(5)
+    assert at.held(A).keys() == {b"k0001"}
+
+
+def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
+    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
+    at.nodes[B].replica.handed_over[0] = A
+    at.tick(B)
+    kept = max(at.held(B))
+    at.nodes[B].replica.hints.add(A, kept, 0, 10)
+    at.away = frozenset({A})
+    at.tick(B)
+    assert at.held(B).keys() == {kept}
+
+
+def test_copies_are_kept_while_their_slot_is_offered() -> None:
+    at = World(ALONE, {B: [keys(3)]})
+    offered(at, B)
+    for _ in range(2):
+        at.tick(B, passed_ms=SESSION_MS - 1)
+        for _ in range(3):
+            at.tick(B, passed_ms=0)
+        assert at.held(B) == keys(3)
+        at.ask(B, Compare(0, b""))  # activity renews the offer
+    at.tick(B, passed_ms=SESSION_MS)
+    at.run(3)
+    assert at.held(B) == {} and at.held(A) == keys(3)
+
+
+def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
+    """A restarted giver can then reuse the keys that it had already sent."""
+    at = World(ALONE, {B: [keys(3)], C: [keys(3)]})
+    at.learn(B, View(transfer_requests={0: transfer_request(B)}))
+    at.run(3)
+    assert at.held(B) == keys(3) and at.held(C) == {}
+    at.learn(B, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
+    at.run(3)
+    assert at.held(B) == {}
+
+
+def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
+    """The put id is remembered, so the retry is not minted (rules known-outcomes, new-lives)."""
+    at = World(ALONE, {})
+    before = at.put(A, b"k")
+    assert isinstance(before, Minted)
+    at.learn(A, View(slots={0: Slot(1, B)}))
+    at.run(3)
+    assert at.held(A) == {}
+    again = at.put(A, b"k")
+    assert isinstance(again, Minted) and again.codes == [Code.UNKNOWN]
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_receiver_expects_owned_and_offered_partitions(is_owner: bool) -> None:
+    at = World(ALONE, {})
+    node = A if is_owner else B
+    assert at.nodes[node].receiver.must_keep(0) == is_owner
+    if not is_owner:
+        offered(at, node)
+        assert at.nodes[node].receiver.must_keep(0)

@@ -1,0 +1,53 @@
+"""Tests that the giver of a slot keeps its copy until the receiver has taken over, at N = 1."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.messages.repair import Seal
+from tests.core.moving import ALONE, A, B, C, World, keys, transfer_request
+
+
+def published() -> World:
+    """Return a cluster in which A has just published B as the owner of its only slot."""
+    at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(B)})
+    while not at.published:
+        at.tick()
+    return at
+
+
+def test_giver_keeps_its_copy_and_cannot_be_removed_until_the_receiver_confirms() -> None:
+    at = published()
+    at.lost = (Seal,)
+    at.run()
+    assert at.held(A) == keys(3) and at.nodes[A].strays == 1
+    assert "Merge" not in at.kinds[at.kinds.index("Seal") :]
+    at.lost = ()
+    at.run(3)
+    assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].handover.is_idle
+
+
+def test_copy_goes_to_the_replacement_of_a_receiver_that_died_after_the_seal() -> None:
+    at = published()
+    at.away = frozenset({B})
+    at.run()
+    at.learn(C, View(ends={B: C}))
+    at.tell(A, C)
+    at.run()
+    assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].handover.is_idle
+
+
+def test_copy_goes_again_to_a_receiver_that_lost_its_disk_after_the_seal() -> None:
+    at = published()
+    at.disks[B], at.granted[B] = [{}], {}
+    at.start(B)
+    at.run()
+    assert at.held(B) == keys(3) and at.held(A) == {}
+
+
+def test_giver_that_restarts_before_the_confirmation_delivers_its_copy() -> None:
+    at = published()
+    at.disks[B], at.granted[B] = [{}], {}
+    at.start(A)
+    at.start(B)
+    at.run()
+    assert at.held(B) == keys(3) and at.held(A) == {}

@@ -1,0 +1,75 @@
+"""Tests of reading a partition page by page while its keys change."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo_ray.core.messages.repair import Copy, Scan
+from dynamo_ray.core.replica import key_index, pages
+from dynamo_ray.core.replica.pages import is_ascending, page_of
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Settings
+from tests.core.histories import dot, node_id, state, version
+
+HELD = state(version(dot("a", 1), b"v"))
+
+
+def of(*keys: bytes, partitions: int = 1) -> Replica:
+    maps: list[dict[bytes, bytes]] = [dict.fromkeys(keys, HELD) for _ in range(partitions)]
+    settings = Settings(partitions=partitions)
+    return Replica(node_id("a"), settings, maps, frozenset({0}))
+
+
+_keys = st.sets(st.binary(min_size=1, max_size=3), max_size=40)
+
+
+@given(_keys, _keys, _keys, st.integers(1, 7), st.booleans())
+def test_keys_present_throughout_a_paged_read_are_read_once(
+    held: set[bytes], come: set[bytes], go: set[bytes], size: int, is_scan: bool
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pages, "COPY_KEYS", size)
+        patch.setattr(pages, "SCAN_KEYS", size)
+        reading = of(*held)
+        of_partition = reading.maps[0]
+        after, read, due = b"", list[bytes](), set[bytes]()
+        while True:
+            page = page_of(reading, "co", (Scan if is_scan else Copy)(0, after), 1 << 20).message
+            assert is_ascending(after, page.keys) and page.complete
+            read += page.keys
+            if len(page.keys) < page.size:
+                break
+            after = page.keys[-1]
+            of_partition.update(dict.fromkeys(come, HELD))
+            for key in go:
+                of_partition.pop(key, None)
+            reading.key_index.mark([0] * (len(come) + len(go)), [*come, *go])
+            # Keys added after this page must appear on a later one, as this may be their only copy.
+            due |= {key for key in come - go if key > after}
+    assert len(set(read)) == len(read)
+    assert due | (held - go) <= set(read) <= held | come
+
+
+def test_partition_is_sorted_once_per_paged_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "COPY_KEYS", 10)
+    sorts = []
+    monkeypatch.setattr(
+        key_index, "sorted", lambda keys: sorts.append(1) or sorted(keys), raising=False
+    )
+    reading = of(*(b"%03d" % i for i in range(100)))
+    after = b""
+    while page := page_of(reading, "co", Copy(0, after), 1 << 20).message.keys:
+        after = page[-1]
+    assert len(sorts) == 1
+
+
+def test_abandoned_paged_read_hides_no_key_from_the_next_read() -> None:
+    reading = of(*(b"%03d" % i for i in range(300)))
+    held, orders = reading.maps[0], reading.key_index
+    page_of(reading, "co", Copy(0, b""), 1 << 20)
+    held.clear()
+    held[b"after"] = HELD
+    orders.mark([0] * 301, [*(b"%03d" % i for i in range(300)), b"after"])
+    assert page_of(reading, "co", Copy(0, b"150"), 1 << 20).message.keys == [b"after"]

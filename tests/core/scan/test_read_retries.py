@@ -1,0 +1,20 @@
+"""Tests of retries after an epoch mismatch: first immediate, then with pauses, then given up."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.scan.retries import PAUSE_S, TRIES, StaleRingRetries
+
+
+def test_retries_are_immediate_then_paused_then_given_up() -> None:
+    following = StaleRingRetries()
+    pauses = [following.pause_s(b"a") for _ in range(TRIES + 2)]
+    assert pauses == [0.0] + [PAUSE_S] * (TRIES - 1) + [None, None]
+
+
+def test_retry_count_restarts_if_the_owners_change() -> None:
+    following = StaleRingRetries()
+    for _ in range(TRIES):
+        following.pause_s(b"a")
+    assert following.pause_s(b"b") == 0.0
+    assert following.pause_s(b"b") == PAUSE_S
+    assert following.pause_s(b"a") == 0.0

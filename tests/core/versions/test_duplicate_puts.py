@@ -1,0 +1,246 @@
+"""Tests of puts minted at several nodes: replacing one of the versions replaces all of them."""
+
+from __future__ import annotations
+
+from itertools import permutations, product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted, Send
+from dynamo_ray.core.messages.ranges import has_value
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.duplicate_puts import (
+    MAX_IDLE_MARKS,
+    has_marks,
+    mark_of,
+    marked_puts,
+    visible_state,
+    with_mark,
+)
+from dynamo_ray.core.versions.garbage import dead_since_ms, idle_writers, without_writers
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.mint import mint, stored_put_id
+from dynamo_ray.core.versions.version import Kind, clock_of, decode
+from tests.core.histories import body, dot, state
+from tests.core.histories import version as plain_version
+from tests.core.replica.test_replica import OWNED, A, B, C, merge_of, minted, put, replica
+
+NOW_MS = 1_800_000_000_000
+PUT = NOW_MS.to_bytes(6, "big") + b"chance...."
+STORED = stored_put_id(PUT, b"old", None, 0)
+MARK = mark_of(PUT, STORED)
+
+
+class Owners:
+    """A stub ring in which all partitions have the same owners."""
+
+    def owners(self, partition: int) -> tuple[bytes, ...]:
+        return A, B, C
+
+
+def version(at: Dot, payload: bytes, put_id: bytes = b""):
+    return plain_version(at, payload)._replace(put_id=(put_id or payload).ljust(16, b"."))
+
+
+OLD, SAME = version(dot("a", 1), b"old", STORED), version(dot("b", 1), b"old", STORED)
+FIRST = state(OLD)
+SECOND = with_mark(state(SAME), MARK)
+
+
+def replaced_by(seen: bytes, value: bytes | None = b"new") -> bytes:
+    """Return the state that an empty node mints for a put whose context covers `seen`."""
+    return mint(None, dot("c", 1), clock_of(seen), body(value)).state
+
+
+def read(held: bytes) -> dict[Dot, bytes]:
+    """Return the values that a reader of this state sees, by dot."""
+    versions = decode(visible_state(held, NOW_MS)).versions
+    return {one.dot: one.payload for one in versions if one.kind == Kind.VALUE}
+
+
+# Merging states.
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_put_that_replaced_the_second_mint_also_replaces_the_first(order: tuple[int, ...]) -> None:
+    """This holds in any merge order, as when a node brings the first mint back after an outage."""
+    states = [FIRST, SECOND, replaced_by(SECOND)]
+    one, two, three = (states[i] for i in order)
+    assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
+
+
+def test_mark_hides_the_first_mint_after_the_second_was_replaced() -> None:
+    after = replaced_by(SECOND)
+    assert marked_puts(decode(after).clock) == {STORED}
+    assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
+    unmarked = replaced_by(state(SAME))
+    assert len(read(merge(unmarked, FIRST))) == 2, "without the mark, both values are visible"
+
+
+def test_put_that_replaced_the_first_mint_also_replaces_a_held_second() -> None:
+    both = merge(FIRST, SECOND)
+    assert len(read(both)) == 2
+    assert read(merge(both, replaced_by(FIRST))) == {dot("c", 1): b"new"}
+
+
+def test_puts_that_each_replaced_the_other_are_not_both_lost() -> None:
+    """A replaced put is minted again at another node, where it replaces its own successor."""
+    between = state(version(dot("a", 2), b"between"), also_seen=[dot("a", 1)])
+    again = state(version(dot("b", 1), b"old", STORED), also_seen=[dot("a", 1), dot("a", 2)])
+    between, again = with_mark(between, MARK), with_mark(again, MARK)
+    left = merge(between, again)
+    assert read(left) == read(merge(again, between)) == {dot("b", 1): b"old"}
+    beside = state(version(dot("c", 1), b"beside"))
+    assert set(read(merge(left, beside)).values()) == {b"old", b"beside"}, "the value stays visible"
+
+
+def test_puts_that_are_no_repeats_stay_siblings() -> None:
+    stored = b"another put....."
+    other = with_mark(state(version(dot("b", 1), b"old", stored)), mark_of(PUT, stored))
+    assert len(read(merge(FIRST, other))) == 2
+
+
+def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
+    """The key counts as dead, and pruning its clock does not bring the value back."""
+    deleted = mint(None, dot("c", 1), clock_of(SECOND), body(None)).state
+    held = merge(deleted, FIRST)
+    assert len(decode(held).versions) == 2 and read(held) == {}
+    assert has_value(FIRST, NOW_MS) and not has_value(held, NOW_MS)
+    assert 0 == dead_since_ms(decode(FIRST)) < dead_since_ms(decode(held))
+    swept = without_writers(held, idle_writers(decode(held)))
+    assert read(swept) == {} and decode(swept).clock != decode(held).clock
+
+
+def test_clock_keeps_only_the_newest_marks_of_absent_puts() -> None:
+    held = SECOND
+    for number in range(MAX_IDLE_MARKS + 10):
+        late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
+        held = with_mark(
+            held, mark_of(late, b"%d" % number + bytes(15)[: 16 - len(b"%d" % number)])
+        )
+    kept = marked_puts(decode(merge(held, state(version(dot("c", 1), b"beside")))).clock)
+    assert len(kept) == MAX_IDLE_MARKS + 1 and STORED in kept, "the mark of a held put is kept too"
+    assert not any(one.startswith(b"0\x00") for one in kept), "the oldest mark is dropped"
+
+
+def test_put_id_with_an_implausible_time_counts_as_old() -> None:
+    """Clients of older releases generate fully random put ids, without a timestamp."""
+    assert mark_of(b"\xff" * 16, STORED).counter == 1 < mark_of(PUT, STORED).counter
+
+
+_marks = st.lists(st.integers(0, 3), max_size=3)
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), _marks), min_size=2, max_size=6)
+)
+def test_copies_with_marks_converge_when_merged_repeatedly(told: list) -> None:
+    """This holds for any number of mints per put and any distribution of the marks."""
+    copies, counts = [], dict.fromkeys("abc", 0)
+    for node, number, marks in told:
+        counts[node] += 1
+        one = state(version(dot(node, counts[node]), b"%d" % number))
+        for mark in marks:
+            one = with_mark(one, mark_of(PUT, b"%d" % mark + b"." * 15))
+        copies.append(one)
+    for a, b in product(copies, copies):
+        assert merge(a, b) == merge(b, a)
+    for _ in range(len(copies) + 1):
+        for at in range(len(copies)):
+            copies[at] = copies[at - 1] = merge(copies[at], copies[at - 1])
+    assert len(set(copies)) == 1 and read(copies[0])
+
+
+# Storage nodes.
+
+
+def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
+    return Mint([b"k"], [OWNED], [value], [None], [put_id], [0], again=True)
+
+
+def test_mint_with_the_again_flag_gets_a_mark() -> None:
+    node = replica(B)
+    told = minted(node.on_mint("co", again(), NOW_MS))
+    assert told.states == [node.maps[OWNED][b"k"]] and has_marks(told.states[0])
+    assert told.contexts == [clock_of(told.states[0])]
+    assert marked_puts(decode(told.states[0]).clock) == {STORED}
+
+
+def test_ordinary_put_gets_no_mark() -> None:
+    assert not has_marks(put(replica(), b"k", b"v"))
+
+
+def test_put_recognised_by_its_mark_is_not_minted_again() -> None:
+    node = replica(C)
+    node.on_merge("co", merge_of(b"k", replaced_by(SECOND)))
+    before = node.maps[OWNED][b"k"]
+    reply = minted(node.on_mint("co", again(), NOW_MS))
+    assert node.maps[OWNED][b"k"] == before and reply.codes in ([], [Code.OK])
+    assert node.recognised == 1
+    beside = mint(None, dot("b", 2), reply.clocks[0], body(b"newest")).state
+    assert read(merge(FIRST, beside)) == {dot("b", 2): b"newest"}, "the context covers the put"
+
+
+def test_second_mint_of_an_already_replaced_put_stays_hidden() -> None:
+    """The node's first mint was already replaced when the second mint arrives with its mark."""
+    node = replica(A)
+    node.on_merge("co", merge_of(b"k", FIRST))
+    node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))
+    node.on_persisted(node.queue.last)
+    node.on_merge("co", merge_of(b"k", SECOND))
+    assert read(node.maps[OWNED][b"k"]) == {dot("c", 1): b"new"}
+
+
+@pytest.mark.parametrize("has_read", [True, False])
+def test_put_that_was_overwritten_at_a_stand_in_hides_its_retry_at_an_owner(has_read) -> None:
+    """No node ever holds both versions, because the stand-in delivers only the overwrite."""
+    stand_in = replica(A, owned=())
+    first = put(stand_in, b"k", b"old", put_id=PUT, hint_for=B)
+    delivered = put(stand_in, b"k", b"new", clock_of(first) if has_read else None, hint_for=B)
+    owner = replica(B)
+    for one in (SECOND, delivered):
+        owner.on_merge("co", merge_of(b"k", one))
+    assert list(read(owner.maps[OWNED][b"k"]).values()) == [b"new"]
+
+
+def test_context_of_a_chain_of_puts_at_a_stand_in_stops_growing() -> None:
+    stand_in, context = replica(A, owned=()), None
+    for i in range(3 * MAX_IDLE_MARKS):
+        put_id = (NOW_MS + i).to_bytes(6, "big") + b"chance...."
+        message = Mint([b"k"], [OWNED], [b"%d" % i], [context], [put_id], [0], B)
+        context = minted(stand_in.on_mint("co", message, NOW_MS)).contexts[0]
+    assert len(marked_puts(decode(context).clock)) == MAX_IDLE_MARKS + 1
+    assert list(read(stand_in.maps[OWNED][b"k"]).values()) == [b"%d" % i]
+
+
+def test_second_mint_that_overwrote_its_successor_is_visible_beside_a_sibling() -> None:
+    """Hiding the second mint would leave neither its value nor the one that it overwrote."""
+    node = replica(A)
+    successor = replaced_by(FIRST)
+    for one in (FIRST, successor, state(version(dot("d", 1), b"beside"))):
+        node.on_merge("co", merge_of(b"k", one))
+    node.on_persisted(node.queue.last)
+    late = with_mark(state(SAME, also_seen=[dot("a", 1), dot("c", 1)]), MARK)
+    node.on_merge("co", merge_of(b"k", late))
+    assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
+
+
+def test_correction_is_sent_once_to_reachable_owners_when_logged() -> None:
+    node = replica(A)
+    node.on_merge("co", merge_of(b"k", FIRST))
+    node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))
+    node.on_persisted(node.queue.last)
+    node.on_merge("co", merge_of(b"k", SECOND))
+    owners = Owners()
+    assert node.corrections(owners, frozenset()) == []
+    node.on_persisted(node.queue.last)
+    held = node.maps[OWNED][b"k"]
+    assert node.corrections(owners, frozenset({B})) == [Send(C, Merge([b"k"], [OWNED], [held]))]
+    assert node.corrections(owners, frozenset()) == [], "it is sent only once"
+
+
+def test_put_with_the_context_of_a_marked_put_replaces_both_mints() -> None:
+    assert Minted([SECOND], []).clocks == [clock_of(SECOND)]
+    assert read(merge(FIRST, replaced_by(SECOND))) == {dot("c", 1): b"new"}

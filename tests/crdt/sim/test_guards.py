@@ -1,0 +1,172 @@
+"""Tests that removing any safeguard of shared values makes a checker of the simulator fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import pytest
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.results import Found, state_of
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.version import Kind, State, encode
+from dynamo_ray.crdt import change_queue, encoding, key
+from dynamo_ray.crdt.logic import folding
+from dynamo_ray.crdt.logic.combining import Combination
+from dynamo_ray.crdt.logic.value import addition
+from dynamo_ray.crdt.sim.clients import RecordingClient
+from dynamo_ray.errors import OperationTimeoutError
+from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import run_seed
+
+MS = 1000
+# Nodes stop just as they mint (faults.draw_slow_mints), so that many puts are minted twice.
+HOT = Plan(
+    clients=0,
+    shared_clients=3,
+    operations=8,
+    partitions=1,
+    r=1,
+    w=1,
+    odd_quorums=0.0,
+    strict_share=0.0,
+    think_us=40 * MS,
+    suspect_s=0.3,
+    faults=frozenset({"point"}),
+    fault_count=0,
+    weather=Weather(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
+)
+NO_FOLDS = replace(HOT, small_bytes=0)
+UNNAMED = Dot(b"unnamed", 0)
+
+
+@dataclass(frozen=True)
+class Guard:
+    rule: str
+    name: str
+    remove: Callable[[pytest.MonkeyPatch], None]
+    plan: Plan = HOT
+    checker: str = "reads_match_model"
+
+    def __str__(self) -> str:
+        return f"rule {self.rule}: {self.name}"
+
+
+def entries_are_named_by_their_own_put(patch):
+    get = RecordingClient.get
+
+    async def add(change):
+        payload = encoding.encode(addition(change._kind, UNNAMED, change._edit.adds))
+        await change._put(payload, change._context)
+
+    def named(version):
+        if version.kind != Kind.VALUE or UNNAMED.writer not in version.payload:
+            return version
+        value = encoding.decode(version.payload)
+        renamed = addition(value.kind, version.dot, list(value.entries()))
+        return version._replace(payload=encoding.encode(renamed))
+
+    async def get_named(*args, **options):
+        found = await get(*args, **options)
+        state = state_of(found)
+        renamed = State(state.clock, tuple(map(named, state.versions)))
+        return Found(encode(renamed), found._seal, found.degraded)
+
+    patch.setattr(key._Change, "_add", add)
+    patch.setattr(RecordingClient, "get", get_named)
+
+
+def reservations_count_as_seen(patch):
+    patch.setattr(folding, "is_reservation", lambda version: False)
+
+
+def writers_are_forgotten_at_once(patch):
+    def forgettable(merged, *_):
+        return {writer for writer, part in merged.parts.items() if not part.entries}
+
+    patch.setattr(folding, "_forgettable", forgettable)
+
+
+def timeouts_of_folds_are_reported_as_failures(patch):
+    write_back = AsyncClient.write_back
+
+    async def write_back_or_fail(*args):
+        try:
+            return await write_back(*args)
+        except OperationTimeoutError as error:
+            raise OperationTimeoutError(error.required, error.received, False) from None
+
+    patch.setattr(AsyncClient, "write_back", write_back_or_fail)
+
+
+def batches_ignore_the_order_of_their_changes(patch):
+    remover_of = Combination._remover_of
+    patch.setattr(Combination, "_remover_of", lambda self, entry, after=-1: remover_of(self, entry))
+
+
+def only_the_first_caller_learns_that_a_batch_may_be_applied(patch):
+    fail = change_queue._fail
+
+    def fail_others_for_certain(changes, error):
+        fail(changes[:1], error)
+        fail(changes[1:], OperationTimeoutError(0, 0, False))
+
+    patch.setattr(change_queue, "_fail", fail_others_for_certain)
+
+
+GUARDS = (
+    Guard(
+        "one-name",
+        "entries are named by a reservation, not by the dot of their own put",
+        entries_are_named_by_their_own_put,
+        NO_FOLDS,
+    ),
+    Guard("one-name", "a fold does not count reservations as seen", reservations_count_as_seen),
+    Guard(
+        "lasting-removals",
+        "a fold forgets a writer id only after the key's clock was pruned",
+        writers_are_forgotten_at_once,
+    ),
+    Guard(
+        "known-outcomes",
+        "a change of a shared value whose fold may have been applied is reported as unknown",
+        timeouts_of_folds_are_reported_as_failures,
+        replace(HOT, w=3, timeout_ms=300),
+        "failures_invisible",
+    ),
+    Guard(
+        "ordered-changes",
+        "a combined change removes only what the changes before it have added",
+        batches_ignore_the_order_of_their_changes,
+        replace(HOT, burst_share=0.5, shared_kinds=("dict",)),
+    ),
+    Guard(
+        "known-outcomes",
+        "every change of a batch that may have been applied is reported as unknown",
+        only_the_first_caller_learns_that_a_batch_may_be_applied,
+        replace(HOT, w=3, timeout_ms=300, burst_share=0.5),
+        "failures_invisible",
+    ),
+)
+
+
+@pytest.mark.parametrize("guard", GUARDS, ids=str)
+def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
+    def fails(seed):
+        verdicts = run_seed(seed, guard.plan, ladder=False).verdicts
+        return any(one.checker == guard.checker and not one.ok for one in verdicts)
+
+    with pytest.MonkeyPatch.context() as patch:
+        guard.remove(patch)
+        seed = first_seed(fails)
+    result = run_seed(seed, guard.plan)
+    assert result.ok, result.report()
+
+
+def test_naming_entries_by_their_own_put_fails_only_if_puts_are_minted_twice(monkeypatch):
+    entries_are_named_by_their_own_put(monkeypatch)
+    result = run_seed(1, replace(NO_FOLDS, weather=Plan().weather), (), ladder=False)
+    assert result.ok, result.report()
+    assert result.shared.acknowledged > 20 and not result.shared.changes_minted_twice

@@ -1,0 +1,95 @@
+"""Tests that shared sets, dicts and flags keep their rules in simulations with random faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.crdt.sim.checks import check_shared
+from dynamo_ray.crdt.sim.history import SharedCounts
+from dynamo_ray.sim.checkers.history import FAILED, OK
+from dynamo_ray.sim.faults.schedule import Fault
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import Run, run_seed, run_shared_seed
+
+MS = 1000
+SMALL = Plan(clients=0, shared_clients=2, think_us=20 * MS, small_bytes=0)
+
+
+@pytest.mark.timeout(0)
+def test_every_seed_keeps_every_rule_of_shared_values(seeds):
+    results = [run_shared_seed(seed) for seed in range(max(10, len(seeds) // 4))]
+    assert [result.report() for result in results if not result.ok] == []
+    total = SharedCounts(*map(sum, zip(*(result.shared for result in results), strict=True)))
+    assert all(total), f"the seeds should cover every case: {total!r}"
+    assert total.changes / 3 < total.acknowledged < total.changes
+
+
+def test_node_may_mint_a_retry_whose_unsynced_record_it_lost_in_a_power_loss():
+    result = run_shared_seed(189, burst_share=0.0)
+    assert result.ok, result.report()
+
+
+def test_single_copy_survives_the_loss_of_its_receiver_while_the_move_is_published():
+    result = run_shared_seed(516, burst_share=0.0)
+    assert result.ok, result.report()
+
+
+def test_shared_values_survive_nodes_that_join_leave_and_are_replaced():
+    plan = Plan(
+        nodes=4,
+        newcomers=2,
+        clients=0,
+        shared_clients=2,
+        shared_kinds=("dict", "set", "flag"),
+        operations=20,
+        strict_share=0.0,
+        siblings=4,
+        small_bytes=0,
+    )
+    tape = [
+        Fault("join", "n1", at_us=50 * MS),
+        Fault("split", "n3", at_us=100 * MS, for_us=400 * MS),
+        Fault("replace", "n2", at_us=900 * MS),
+        Fault("leave", "n1", at_us=1700 * MS),
+    ]
+    result = run_seed(1, plan, tape)
+    assert result.ok, result.report()
+    assert len(result.faults) == len(tape) and result.shared.acknowledged > 30
+
+
+def test_a_run_with_shared_values_is_deterministic():
+    first, again = (run_seed(1, SMALL, shared_kinds=("dict",)) for _ in range(2))
+    assert first.ok and first.digest == again.digest
+
+
+def drop_puts(call):
+    call.puts.clear()
+
+
+def report_as_failed(call):
+    call.outcome = FAILED
+
+
+def show_another_item(call):
+    call.result |= {-7}
+
+
+@pytest.mark.parametrize(
+    ("checker", "applies", "corrupt"),
+    [
+        ("reads_match_model", lambda call: call.is_read, show_another_item),
+        ("additions_kept", lambda call: call.adds, drop_puts),
+        ("removals_hold", lambda call: call.removes, drop_puts),
+        ("failures_invisible", lambda call: call.puts, report_as_failed),
+    ],
+)
+def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
+    with Run(1, SMALL, ()) as run:
+        run.begin()
+        run.work()
+        run.calm()
+        assert run.result().ok
+    for call in run.shared.calls:
+        if call.outcome == OK and applies(call):
+            corrupt(call)
+    assert dict(check_shared(run.history, run.shared.calls, ()))[checker]

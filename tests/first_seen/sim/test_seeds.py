@@ -1,0 +1,57 @@
+"""Tests that `first_seen` grants each key once in simulations with random faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.client.exact.api import AsyncExactKeys
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.first_seen.logic import log
+from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
+from dynamo_ray.first_seen.sim.clients import DAMAGED
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.run import run_first_seen_seed, run_seed
+
+
+@pytest.mark.timeout(0)
+def test_every_seed_grants_each_key_once(seeds):
+    results = [run_first_seen_seed(seed) for seed in range(max(4, len(seeds) // 20))]
+    assert [result.report() for result in results if not result.ok] == []
+
+
+def test_workload_finds_a_coordinator_that_ignores_a_conflict(monkeypatch):
+    on_appended = log.SeenLog.on_appended
+    monkeypatch.setattr(log.SeenLog, "on_appended", lambda self, _: on_appended(self, True))
+    plan = Plan(clients=0, first_seen_clients=3, embedded=3, operations=4)
+    assert not run_seed(1, plan, ladder=False).ok
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "wrong"),
+    [
+        ([[True], [True]], [[False]], []),
+        ([[True]], [[True]], ["granted_at_most_once"]),
+        ([[False]], [[False]], ["granted_in_time"]),
+        ([[False]], [[True]], ["granted_in_time"]),
+        ([[True], [False]], [[False]], ["repetitions_agree"]),
+    ],
+)
+@pytest.mark.parametrize("damaged", [False, True])
+def test_checkers_judge_two_calls_in_a_row(first, second, wrong, damaged):
+    batches = [Batch("a", [7], 1, 2, first), Batch("b", [7], 3, 4, second)]
+    assert [one.checker for one in check_first_seen(batches, [], damaged) if not one.ok] == wrong
+
+
+def test_only_a_damaged_set_may_leave_a_call_without_an_answer():
+    batches = [Batch("a", [7], 1), Batch("b", [7], 3, 4, [[False]])]
+    assert all(one.ok for one in check_first_seen(batches, [], True))
+    assert not all(one.ok for one in check_first_seen(batches, [], False))
+
+
+def test_workload_finds_an_intact_set_that_is_reported_as_damaged(monkeypatch):
+    async def refuse(*_, **__):
+        raise BadRequestError(DAMAGED.text)
+
+    monkeypatch.setattr(AsyncExactKeys, "first_seen", refuse)
+    result = run_seed(1, Plan(clients=0, first_seen_clients=2, operations=2), ladder=False)
+    assert "no_false_damage" in [one.checker for one in result.verdicts if not one.ok]

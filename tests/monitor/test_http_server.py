@@ -1,0 +1,282 @@
+"""Tests of the HTTP server over real sockets: responses, access control and connection limits."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gzip
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+import pytest
+
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.monitor import http_server
+from dynamo_ray.monitor.access import Access, is_loopback, token_for
+from dynamo_ray.monitor.http_server import HttpReply, Request, Server, bind_error, text_reply
+
+TOKEN = token_for("the cluster's")
+
+
+class Response(NamedTuple):
+    """An HTTP response as received."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+def _run(story: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(story, 60))
+
+
+@asynccontextmanager
+async def _served(is_local: bool = True, token: str = TOKEN) -> AsyncIterator[int]:
+    access = Access(is_local, token)
+
+    def site(request: Request) -> HttpReply:
+        long = text_reply(200, "x" * 5_000) if request.path == "/long" else None
+        return access.refusal(request) or long or text_reply(200, f"this is {request.path}")
+
+    server = Server(site)
+    port = await server.open("127.0.0.1", 0)
+    try:
+        yield port
+    finally:
+        await server.close()
+
+
+async def _read(reader: asyncio.StreamReader, has_body: bool = True) -> Response:
+    head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
+    pairs = [line.split(": ", 1) for line in head[1:] if line]
+    headers = {name.lower(): value for name, value in pairs}
+    size = int(headers["content-length"]) if has_body else 0
+    return Response(int(head[0].split()[1]), headers, await reader.readexactly(size))
+
+
+async def _ask(
+    port: int, first: str = "GET / HTTP/1.1", host: str = "localhost", **more: str
+) -> Response:
+    """Send one request on a new connection and return the response."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    try:
+        lines = [first, f"Host: {host}", *(f"{k.replace('_', '-')}: {v}" for k, v in more.items())]
+        writer.write("\r\n".join([*lines, "", ""]).encode())
+        return await _read(reader, not first.startswith("HEAD"))
+    finally:
+        writer.close()
+
+
+def test_several_requests_are_answered_on_one_connection() -> None:
+    async def story() -> None:
+        async with _served() as port:
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            for path in ("/a", "/b%20c", "http://localhost/d?x=1"):
+                writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            bodies = [(await _read(reader)).body for _ in range(3)]
+            assert bodies == [b"this is /a\n", b"this is /b c\n", b"this is /d\n"]
+            writer.write(b"GET / HTTP/1.0\r\n\r\n")
+            last = await _read(reader)
+            assert last.headers["connection"] == "close" and await reader.read() == b""
+            writer.close()
+
+    _run(story())
+
+
+def test_post_is_refused_and_head_is_answered() -> None:
+    async def story() -> None:
+        async with _served() as port:
+            response = await _ask(port, "POST /metrics HTTP/1.1", Content_Length="3")
+            assert response.status == 405 and response.headers["allow"] == "GET, HEAD"
+            assert response.headers["connection"] == "close", "the body was not read"
+            whole, head = await _ask(port), await _ask(port, "HEAD / HTTP/1.1")
+            assert head.headers["content-length"] == str(len(whole.body))
+
+    _run(story())
+
+
+def test_every_response_has_browser_security_headers() -> None:
+    async def story() -> None:
+        async with _served() as port:
+            for response in (await _ask(port), await _ask(port, host="evil.example")):
+                policy = response.headers["content-security-policy"]
+                assert "default-src 'none'" in policy and "unsafe" not in policy
+                assert "frame-ancestors 'none'" in policy
+                assert response.headers["x-content-type-options"] == "nosniff"
+                assert "access-control-allow-origin" not in response.headers
+
+    _run(story())
+
+
+@pytest.mark.parametrize("accepts", ["gzip", "br, gzip;q=0.5", "*"])
+def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
+    async def story() -> None:
+        async with _served() as port:
+            response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=accepts)
+            assert response.headers["content-encoding"] == "gzip" and len(response.body) < 100
+            assert gzip.decompress(response.body) == b"x" * 5_000 + b"\n"
+            for refused in ("gzip;q=0", "identity", "gzip;q=x"):
+                response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=refused)
+                assert "content-encoding" not in response.headers and len(response.body) == 5_001
+
+    _run(story())
+
+
+@pytest.mark.parametrize(
+    ("text", "status"),
+    [
+        (b"\x16\x03\x01\x02\x00\x01\r\n\r\n", 400),
+        (b"GET / HTTP/2\r\nHost: a\r\n\r\n", 400),
+        (b"GET /\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\nHost : a\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\nHost: a\r\n folded\r\n\r\n", 400),
+        (b"GET http://[ HTTP/1.1\r\nHost: a\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000 + b"\r\n\r\n", 431),
+    ],
+)
+def test_malformed_request_is_refused_and_closes_connection(text: bytes, status: int) -> None:
+    async def story() -> None:
+        async with _served() as port:
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(text)
+            response = await _read(reader)
+            assert response.status == status and response.headers["connection"] == "close"
+            writer.close()
+
+    _run(story())
+
+
+def test_connection_with_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "HEAD_S", 0.05)
+
+    async def story() -> None:
+        async with _served() as port:
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(b"GET / HT")
+            assert await reader.read() == b""
+            writer.close()
+
+    _run(story())
+
+
+def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 4)
+
+    async def story() -> None:
+        async with _served() as port:
+            idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
+            assert (await _ask(port)).status == 200
+            assert await idle[0][0].read() == b"", "the oldest connection must be closed"
+            for _, writer in idle:
+                writer.close()
+
+    _run(story())
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        ("localhost:9000", 200),
+        ("127.0.0.1", 200),
+        ("[::1]:9000", 200),
+        ("10.1.2.3:80", 200),
+        ("evil.example", 421),
+        ("localhost.evil.example:80", 421),
+        ("127.0.0.1.evil.example", 421),
+        ("", 421),
+    ],
+)
+def test_loopback_server_refuses_foreign_host_names(host: str, status: int) -> None:
+    """Foreign Host headers are refused, to prevent DNS rebinding."""
+
+    async def story() -> None:
+        async with _served() as port:
+            assert (await _ask(port, host=host)).status == status
+            response = await _ask(port, host=host, Authorization=f"Bearer {TOKEN}")
+            assert response.status == 200, "a valid token overrides the host check"
+
+    _run(story())
+
+
+def test_non_loopback_server_requires_token() -> None:
+    async def story() -> None:
+        async with _served(is_local=False) as port:
+            response = await _ask(port)
+            assert response.status == 401 and b"Bearer" in response.body
+            for wrong in (f"Bearer {TOKEN[:-1]}", f"Basic {TOKEN}", "Bearer ", "Bearer é"):
+                assert (await _ask(port, Authorization=wrong)).status == 401
+            assert (await _ask(port, Authorization=f"Bearer {TOKEN}")).status == 200
+
+    _run(story())
+
+
+def test_link_with_token_sets_cookie_and_redirects_locally() -> None:
+    async def story() -> None:
+        async with _served(is_local=False) as port:
+            response = await _ask(port, f"GET //evil.example/a?b=1&token={TOKEN} HTTP/1.1")
+            assert (response.status, response.headers["location"]) == (303, "/a?b=1")
+            response = await _ask(port, f"GET /%2Fevil.example?token={TOKEN} HTTP/1.1")
+            assert response.headers["location"] == "/evil.example", "must stay on this host"
+            response = await _ask(port, f"GET /a%0d%0ab?token={TOKEN} HTTP/1.1")
+            assert response.headers["location"] == "/a%0D%0Ab"
+            cookie, *settings = response.headers["set-cookie"].split("; ")
+            assert {"HttpOnly", "SameSite=Lax"} <= set(settings)
+            assert (await _ask(port, Cookie=f"other=1; {cookie}")).status == 200
+            assert (await _ask(port, Cookie=f"other={TOKEN}")).status == 401
+
+    _run(story())
+
+
+def test_empty_token_admits_no_request() -> None:
+    async def story() -> None:
+        async with _served(is_local=False, token="") as port:
+            assert (await _ask(port, "GET /?token= HTTP/1.1")).status == 401
+            assert (await _ask(port, Authorization="Bearer ")).status == 401
+
+    _run(story())
+
+
+def test_page_token_is_derived_from_cluster_token() -> None:
+    assert "the cluster's" not in TOKEN and len(TOKEN) == 32
+    assert token_for("the cluster's\n") == TOKEN != token_for("another's")
+
+
+def test_loopback_addresses_are_recognized() -> None:
+    assert all(map(is_loopback, ("localhost", "127.0.0.1", "127.3.2.1", "::1")))
+    assert not any(map(is_loopback, ("0.0.0.0", "::", "10.0.0.1", "example.org", "")))
+
+
+def test_port_in_use_is_reported() -> None:
+    async def story() -> None:
+        async with _served() as port:
+            with pytest.raises(BadRequestError, match=f"port {port} .* in use"):
+                await Server(lambda request: text_reply(200, "")).open("127.0.0.1", port)
+
+    _run(story())
+    away = OSError(errno.EADDRNOTAVAIL, "cannot assign requested address")
+    assert "not an address of this machine" in bind_error("10.9.8.7", 80, away)
+
+
+def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that stops reading is disconnected, to free its socket and its response."""
+    monkeypatch.setattr(http_server, "WRITE_S", 0.05)
+    answer = HttpReply(bytes(20_000_000))  # larger than the socket buffers
+
+    async def story() -> None:
+        server = Server(lambda request: answer)
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", await server.open("127.0.0.1", 0)
+        )
+        writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await reader.readexactly(1)
+        while server._connections:
+            await asyncio.sleep(0.01)
+        with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+            await reader.readexactly(len(answer.body))
+        writer.close()
+        await server.close()
+
+    _run(story())

@@ -1,0 +1,492 @@
+"""Tests of the summaries, events and repair progress that describe a cluster to its operators."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.admin.following_status import FollowingStatus
+from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.monitor.events import events_in
+from dynamo_ray.monitor.healing import compared, estimate_of, healing
+from dynamo_ray.monitor.health import verdict
+from dynamo_ray.monitor.history import History
+from dynamo_ray.monitor.summary import chart_series, outliers, story_json, story_of
+from tests.monitor.samples import counts, node, reading
+
+UP = [node("n1"), node("n2"), node("n3")]
+
+
+def down(name: str) -> NodeStatus:
+    return NodeStatus(name, "down")
+
+
+def silent(name: str) -> NodeStatus:
+    return NodeStatus(name, "silent")
+
+
+def again(name: str, **overrides: Any) -> NodeStatus:
+    """Return the status of a node after a restart, with a new pid and incarnation."""
+    return node(name, pid=900, incarnation=f"{name}#2", **overrides)
+
+
+def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> History:
+    """Return a history with one reading per second from time 1000, at `puts` puts per second."""
+    history = History()
+    for second, these in enumerate(nodes):
+        metrics = {"c1": counts(puts * second)}
+        history.add(reading(1000.0 + second, *these, **{"metrics": metrics, **given}))
+    return history
+
+
+EXACT = {"keys": 3}
+# Situation -> (status of the nodes, expected level, expected summary).
+SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
+    "all are up": (UP, "good", "All is well; reads and writes go on."),
+    "one is down": (
+        [node("n1"), down("n2"), node("n3")],
+        "warn",
+        "n2 is down; reads and writes go on.",
+    ),
+    "one hangs": (
+        [node("n1"), silent("n2"), node("n3")],
+        "warn",
+        "n2 hangs; reads and writes go on.",
+    ),
+    "others do not hear one": (
+        [node("n1"), node("n2", state="suspected by 2"), node("n3")],
+        "warn",
+        "n2 is not heard by all others; reads and writes go on.",
+    ),
+    "two are down": (
+        [node("n1"), down("n2"), down("n3")],
+        "bad",
+        "n2 and n3 are down; writes fail, and reads may fail or miss writes.",
+    ),
+    "one is down and one hangs": (
+        [node("n1"), down("n2"), silent("n3")],
+        "bad",
+        "n2 is down, n3 hangs; writes fail, and reads may fail or miss writes.",
+    ),
+    "two of four are down": (
+        [node("n1"), down("n2"), down("n3"), node("n4")],
+        "bad",
+        "n2 and n3 are down; writes go on, but in all partitions reads may fail or miss writes.",
+    ),
+    "and there are exact keys": (
+        [node("n1", exact=EXACT), down("n2"), down("n3"), node("n4")],
+        "bad",
+        "n2 and n3 are down; writes go on, but in all partitions reads may fail or miss writes,"
+        " and exact keys are refused.",
+    ),
+    "a disk is full": (
+        [node("n1", state="read-only"), node("n2"), node("n3")],
+        "warn",
+        "n1 has no room on its disk; reads and writes go on.",
+    ),
+    "two disks are full": (
+        [node("n1", state="read-only"), node("n2", state="read-only"), node("n3")],
+        "bad",
+        "n1 and n2 have no room on their disks; new data is refused, reads and deletes go on.",
+    ),
+    "memory is nearly full": (
+        [node("n1"), node("n2"), node("n3", memory={"is_nearly_full": True})],
+        "warn",
+        "n3 has little memory left; reads and writes go on.",
+    ),
+    "no memory is left": (
+        [node("n1"), node("n2"), node("n3", state="full")],
+        "warn",
+        "n3 has no memory left; reads and writes go on.",
+    ),
+    "one gets what it missed": (
+        [node("n1", hints={"n2": 40}), node("n2"), node("n3")],
+        "heals",
+        "n2 gets what it missed; reads and writes go on.",
+    ),
+    "a disk was lost": (
+        [node("n1"), node("n2", doubted=4), node("n3")],
+        "heals",
+        "n2 copies what it may lack; reads and writes go on.",
+    ),
+    "a node joins": (
+        [node("n1", handover={"left": 3}), node("n2"), node("n3"), node("n4")],
+        "heals",
+        "Partitions move to their new owners; reads and writes go on.",
+    ),
+}
+
+
+@pytest.mark.parametrize("situation", SENTENCES)
+def test_summary_sentence_matches_cluster_state(situation: str) -> None:
+    nodes, level, sentence = SENTENCES[situation]
+    assert verdict(watched(*[nodes] * 8))[:2] == (level, sentence)
+
+
+def test_summary_counts_partitions_with_missing_replicas() -> None:
+    two, other = ("n1", "n2", "n3"), ("n1", "n3", "n4")
+    nodes = [node("n1"), down("n2"), node("n3"), node("n4")]
+    for owners, expected in (
+        ((two,) * 8, "All 8 partitions have 2 of 3 copies up."),
+        ((two,) * 3 + (other,) * 5, "Of 8 partitions 3 have 2 of 3 copies up."),
+    ):
+        assert expected in verdict(watched(*[nodes] * 8, owners=owners)).more
+
+
+def test_restarted_node_is_reported_as_coming_back_at_first() -> None:
+    late = [node("n1"), again("n2", state="suspected by 2"), node("n3")]
+    history = watched(UP, *[[node("n1"), down("n2"), node("n3")]] * 5, late)
+    assert verdict(history).sentence == "n2 comes back; reads and writes go on."
+    history.add(reading(1007.0, node("n1"), again("n2"), node("n3")))
+    for second in range(1008, 1013):
+        history.add(reading(float(second), *late))
+    assert verdict(history).sentence == "n2 comes back; reads and writes go on."
+    history.add(reading(1018.0, *late))
+    assert verdict(history).sentence == "n2 is not heard by all others; reads and writes go on."
+
+
+def test_missing_coordinator_is_reported_as_outage() -> None:
+    history = watched(*[UP] * 3)
+    assert "failed" in verdict(history).more
+    for second in (1003.0, 1005.0):
+        history.add(reading(second, coordinators=[{"name": "c1", "state": "down"}]))
+    assert verdict(history)[:2] == (
+        "bad",
+        "c1 is down; nothing can be read or written without a coordinator.",
+    )
+    assert "failed" not in verdict(history).more, "no coordinator counts the failures"
+    assert healing(history)[0][:3] == ("c1 is away", "for 2 s", "until it is started again")
+
+
+def test_stopped_cluster_is_reported_as_away() -> None:
+    nodes = [down("n1"), down("n2"), down("n3")]
+    history = watched(UP, nodes, coordinators=[{"name": "c1", "state": "down"}])
+    assert verdict(history).level == "away"
+    assert verdict(history).sentence.startswith("No member answers")
+
+
+def test_summary_reports_share_of_failed_requests() -> None:
+    history = History()
+    for second in range(8):
+        rows = [["put", "ok", 75 * second], ["get", "failed", 25 * second]]
+        metrics = {"c1": {"dynamo_operations_total": rows}}
+        history.add(reading(1000.0 + second, metrics=metrics))
+    assert verdict(history)[:2] == ("bad", "25 % of all requests fail.")
+    assert "700 requests in the last minute, 175 failed." in verdict(history).more
+
+
+def test_summary_reports_processor_shortage() -> None:
+    history = History()
+    for second in range(12):
+        loop = {
+            "dynamo_loop_busy_seconds_total": [[0.98 * second]],
+            "dynamo_loop_starved_seconds_total": [[0.94 * second]],
+        }
+        metrics = {"c1": {**counts(5 * second), **loop}, **dict.fromkeys(("n1", "n2", "n3"), loop)}
+        history.add(reading(1000.0 + second, metrics=metrics))
+    assert "Members waited for a processor for 94 % of the last minute" in verdict(history).more
+    story = story_of(history)
+    assert story is not None
+    assert story.members[0].busy == pytest.approx(0.04)
+
+
+def test_idle_cluster_is_reported_as_healthy() -> None:
+    summary = verdict(watched(*[UP] * 8, puts=0))
+    assert summary[:2] == ("good", "All is well; nobody reads or writes just now.")
+
+
+def test_requests_of_embedded_coordinator_count_as_use() -> None:
+    history, took = History(), Histogram()
+    for second in range(8):
+        took.observe(0.002)
+        nodes = {"n1": {"dynamo_node_request_seconds": [["fetch", took.to_row()]]}}
+        idle = {"dynamo_operations_total": [["get", "ok", 0]]}
+        history.add(reading(1000.0 + second, metrics={"c1": idle, **nodes}))
+    assert verdict(history).sentence == "All is well; reads and writes go on."
+
+
+def test_hints_kept_only_briefly_are_not_reported() -> None:
+    """Hints that exist only briefly, because a node was late once, do not count as a problem."""
+    late = [node("n1", hints={"n2": 3}), node("n2"), node("n3")]
+    assert verdict(watched(UP, UP, UP, UP, UP, late, late)).level == "good"
+    assert not healing(watched(UP, UP, UP, UP, UP, late, late))
+
+
+def test_briefly_silent_node_is_not_reported() -> None:
+    late = [node("n1", state="suspected by 1"), silent("n2"), node("n3")]
+    for history in (watched(UP, UP, UP, late, late), watched(UP, UP, UP, late, late, UP)):
+        assert verdict(history)[:2] == ("good", "All is well; reads and writes go on.")
+        assert "Every key has its 3 copies." in verdict(history).more
+        assert not events_in(history) and not healing(history)
+    assert verdict(watched(UP, UP, UP, *[late] * 4)).level == "bad"
+
+
+def test_killed_node_is_reported_as_down_and_not_as_hanging() -> None:
+    """A killed node seems to hang briefly, because its sockets close after its memory is freed."""
+    dying, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
+    for looks, state in (([dying], "up"), ([dying, gone], "down"), ([dying, dying, gone], "down")):
+        history = watched(UP, UP, *looks)
+        story = story_of(history)
+        assert story is not None and story.members[1].state == state
+        assert [run[1] for run in story_json(history)["runs"]["n2"]] == ["up", "down"][: len(looks)]
+        events = ["n2 does not answer any more"] if state == "down" else []
+        assert [event.text for event in story.events] == events
+
+
+# ---- events
+
+
+def texts(history: History) -> list[tuple[float, str]]:
+    return [(event.at - 1000, event.text) for event in events_in(history)]
+
+
+def test_events_describe_node_kill_and_recovery() -> None:
+    away = [node("n1", hints={"n2": 70}), down("n2"), node("n3")]
+    back = [node("n1", hints={"n2": 30}), again("n2", recovery={"seconds": 1.4}), node("n3")]
+    whole = [node("n1"), again("n2"), node("n3")]
+    before = watched(UP, UP, away)
+    assert texts(before) == [(2, "n2 does not answer any more")]
+    history = watched(UP, UP, away, away, away, back, whole)
+    events = texts(history)
+    assert [text for _, text in events] == [
+        "n2's process ended",
+        "n2 was started again and reads its data back",
+        "n2 is back after 3 s",
+        "n2 has caught up: it got 70 copies that others kept for it",
+    ]
+    assert [round(at) for at, _ in events] == [2, 4, 5, 6]
+
+
+def test_process_replaced_between_readings_is_reported() -> None:
+    history = watched(UP, UP, [node("n1"), again("n2"), node("n3")])
+    assert texts(history) == [(2, "n2's process ended, and another one took over at once")]
+
+
+def test_unreachable_node_is_not_reported_as_ended() -> None:
+    history = watched(UP, [node("n1"), down("n2"), node("n3")], UP)
+    assert texts(history)[0] == (1, "n2 could not be reached")
+
+
+def test_events_describe_hanging_member_and_its_return() -> None:
+    history = watched(UP, *[[node("n1"), silent("n2"), node("n3")]] * 15, UP)
+    assert texts(history) == [
+        (1, "n2 hangs: it takes connections and says nothing"),
+        (16, "n2 is back after 15 s"),
+    ]
+
+
+def test_flapping_node_is_reported_once_per_state() -> None:
+    hung, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
+    history = watched(UP, *[hung] * 4, *[gone, gone, hung, hung, hung] * 3)
+    assert [text for _, text in texts(history)] == [
+        "n2 hangs: it takes connections and says nothing",
+        "n2 does not answer any more",
+    ]
+
+
+def test_events_describe_node_joining_and_leaving() -> None:
+    more = [*UP, node("n4")]
+    history = watched(UP, UP, UP, UP, more, more, UP)
+    assert texts(history) == [(4, "n4 has joined"), (6, "n4 has left the cluster")]
+
+
+def test_events_describe_full_disk_and_its_end() -> None:
+    full = [node("n1", state="read-only"), node("n2"), node("n3")]
+    history = watched(UP, full, full, UP)
+    assert texts(history) == [
+        (1, "n1's disk is full, or fails: it takes no new data"),
+        (3, "n1 takes new data again"),
+    ]
+
+
+def test_simultaneous_failures_are_reported_as_one_event() -> None:
+    many = [node(f"n{number}") for number in range(1, 10)]
+    gone = [down(one.name) if one.name != "n1" else one for one in many]
+    history = watched(many, many, gone)
+    assert texts(history) == [(2, "n2, n3, n4 and 5 more do not answer any more")]
+    assert events_in(history)[0].label == "n2 and 7 more down"
+
+
+def test_stable_cluster_has_no_events() -> None:
+    assert texts(watched(*[UP] * 30)) == []
+
+
+# ---- healing
+
+
+@pytest.mark.parametrize(
+    "numbers, share, left_s",
+    [
+        ([100, 80, 60, 40], 0.6, 2.0),
+        ([0, 50, 100, 90, 80, 70], 0.3, 7.0),
+        ([None, None, 100, 90, None, 70], 0.3, 7.0),
+        ([10, 20, 30], 0.0, None),  # growing
+        ([50, 50, 50, 50, 50], 0.0, None),  # stalled
+        ([100, 90], 0.1, None),  # too few samples
+        ([500, 0, 40, 30, 20, 10], 0.75, 1.0),  # an earlier backlog was cleared
+        ([3, 2, 1, 0], 1.0, 0.0),
+        ([], 1.0, 0.0),
+    ],
+)
+def test_remaining_time_is_given_only_if_it_can_be_estimated(
+    numbers: list[float | None], share: float, left_s: float | None
+) -> None:
+    pace = estimate_of([*map(float, range(len(numbers)))], numbers)
+    assert pace.share == pytest.approx(share)
+    assert pace.left_s == (None if left_s is None else pytest.approx(left_s))
+
+
+def test_hinted_handoff_shows_remaining_writes_and_time() -> None:
+    kept = [[node("n1", hints={"n2": 600 - 50 * s}), node("n2"), node("n3")] for s in range(9)]
+    [heal] = healing(watched(*kept))
+    assert (heal.what, heal.much) == ("Writes for n2", "200 left")
+    assert (heal.takes, heal.more) == ("about 4 s to go", "kept by n1, on their way home")
+
+
+def test_down_node_shows_pending_recovery_and_hints() -> None:
+    history = watched(UP, *[[node("n1", hints={"n2": 9}), down("n2"), node("n3")]] * 5)
+    away, writes = healing(history)
+    assert away[:3] == ("n2 is away", "for 4 s", "until it is started again")
+    assert away.more == "it has 10 keys to read back"
+    assert writes[:4] == ("Writes for n2", "9", "until n2 is back", "kept by n1")
+
+
+def test_hanging_node_shows_pid_of_its_process() -> None:
+    [heal] = healing(watched(UP, *[[node("n1"), silent("n2"), node("n3")]] * 5))
+    assert heal[:3] == ("n2 hangs", "for 4 s", "until its process goes on")
+    assert heal.more == "or kill it (pid 102): Ray starts it again"
+
+
+def test_full_disk_shows_space_to_free() -> None:
+    full = [node(name, state="read-only", disk={"missing": 7e6}) for name in ("n1", "n2")]
+    [heal] = healing(watched([*full, node("n3")]))
+    assert heal[:3] == ("Disk of n1 and n2", "7.0 MB to free", "then new data is taken again")
+    [heal] = healing(watched([node("n1", state="read-only"), node("n2"), node("n3")]))
+    assert heal[:2] == ("Disk of n1", "to be checked")
+    [heal] = healing(watched([node("n1", state="full"), node("n2"), node("n3")]))
+    assert heal[:2] == ("Memory of n1", "full")
+
+
+def test_nearly_full_memory_is_shown_with_the_time_left_and_advice() -> None:
+    memory = {"used": 90, "bound": 100, "is_nearly_full": True, "lasts_s": 600}
+    more = verdict(watched([node("n1", memory=memory), node("n2"), node("n3")])).more
+    assert more.startswith("At this growth, the memory lasts 10 min. A full node refuses new data")
+
+
+def test_time_of_last_replica_comparison_is_shown() -> None:
+    young = [node("n1", owned=3, repair={"round_s": None}), node("n2", owned=3, repair={})]
+    old = [node("n1", owned=3, repair={"round_s": 90.0}), node("n2", repair={"round_s": None})]
+    assert compared(watched(young)) == "not yet since the start"
+    assert compared(watched(old)) == "all within the last 90 s"
+
+
+# ---- outliers
+
+
+def test_outlier_is_found_among_few_and_many_members() -> None:
+    for many in (3, 5, 30):
+        numbers = {f"n{place}": 0.004 for place in range(many)} | {"n1": 0.02}
+        assert outliers(numbers, 0.005) == {"n1": pytest.approx(5.0)}
+
+
+def test_small_difference_or_single_peer_gives_no_outlier() -> None:
+    assert not outliers({"n1": 0.001, "n2": 0.001, "n3": 0.004}, 0.005)
+    assert not outliers({"n1": 0.001, "n2": 0.9}, 0.005)
+
+
+def test_widely_spread_members_have_no_outlier() -> None:
+    assert not outliers({"n1": 0.02, "n2": 0.03, "n3": 0.08, "n4": 0.12, "n5": 0.3}, 0.005)
+
+
+def test_outlier_detection_has_few_false_alarms() -> None:
+    """At most 1 % of members are flagged when latencies vary by a third, as on a busy machine."""
+    chance = random.Random(7)
+    for many in (3, 5, 30):
+        found = sum(
+            len(outliers({str(n): chance.lognormvariate(-4, 0.3) for n in range(many)}, 0.005))
+            for _ in range(1000)
+        )
+        assert found <= many * 1000 * 0.01
+
+
+def test_slow_node_is_marked_but_single_slow_reply_is_not() -> None:
+    history = History()
+    slow, fast = Histogram(), {name: Histogram() for name in ("n1", "n3")}
+    fast["n3"].observe(5.0)
+    for second in range(20):
+        for _ in range(20):
+            slow.observe(0.05)
+            for one in fast.values():
+                one.observe(0.002)
+        took = {"n2": slow, **fast}
+        metrics = {
+            name: {"dynamo_node_request_seconds": [["fetch", its.to_row()]]}
+            for name, its in took.items()
+        }
+        history.add(reading(1000.0 + second, metrics=metrics))
+    story = story_of(history)
+    assert story is not None
+    odd = {row.name: [*row.odd] for row in story.members if row.odd}
+    assert odd == {"n2": ["p99_s"]}
+
+
+def test_maintenance_requests_are_excluded_from_request_rate() -> None:
+    """Replica comparisons after a node's return do not count as requests."""
+    history, took = History(), {"fetch": Histogram(), "upkeep": Histogram()}
+    for second in range(8):
+        took["fetch"].observe(0.002)
+        for _ in range(100):
+            took["upkeep"].observe(0.002)
+        rows = [[kind, its.to_row()] for kind, its in took.items()]
+        counted = {"n1": {"dynamo_node_request_seconds": rows}}
+        history.add(reading(1000.0 + second, metrics=counted))
+    story = story_of(history)
+    assert story is not None
+    assert next(row.rate for row in story.members if row.name == "n1") == pytest.approx(1)
+
+
+# ---- page data
+
+
+def test_page_data_is_json_and_later_updates_are_incremental() -> None:
+    history = watched(*[UP] * 50)
+    first = json.loads(json.dumps(story_json(history)))
+    assert first["owners"] == [[0, 1, 2]] * 8 and first["nodes"] == ["n1", "n2", "n3"]
+    assert len(first["seconds"]["at"]) == 50
+    assert first["now"]["writes"] == pytest.approx(100) and first["now"]["reads"] == 0
+    history.add(reading(1050.0, metrics={"c1": counts(5000)}))
+    later = story_json(history, first["at"], first["ring"])
+    assert later["seconds"]["at"] == [1050.0] and "owners" not in later
+    assert story_json(History()) == {"schema": "dynamo_ray.story/1", "at": None}
+
+
+def test_uncounted_requests_are_unknown_instead_of_zero() -> None:
+    history = watched(*[UP] * 5, metrics={})
+    story = story_of(history)
+    assert story is not None and story.now.reads is None
+    assert set(chart_series(history)["reads"]) == {None}
+
+
+def test_pages_of_keys_count_as_reads() -> None:
+    history = History()
+    for second in range(5):
+        metrics = {"c1": {"dynamo_operations_total": [["keys", "ok", 10 * second]]}}
+        history.add(reading(1000.0 + second, *UP, metrics=metrics))
+    now = story_of(history).now
+    assert (now.reads, now.writes) == (10, 0)
+
+
+def test_story_says_what_following_did_and_holds_back():
+    history, last = watched(UP, UP), reading(1002.0, *UP)
+    done = [(5.0, "added node n2"), (1001.5, "added node n3")]
+    following = FollowingStatus(300.0, "c1", done, ["n4 is not replaced"])
+    history.add(replace(last, status=replace(last.status, following=following)))
+    story = story_of(history)
+    assert story and [event.text for event in story.events] == ["The cluster added node n3"]
+    assert "n4 is not replaced" in story.verdict.more

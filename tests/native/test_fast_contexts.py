@@ -1,0 +1,270 @@
+"""Tests of a coordinator's fast path for contexts, stand-ins and copies that differ."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.encoding import NO_KEEP_EXPIRY
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Merge
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.versions.context import ContextKeys
+from dynamo_ray.core.versions.expiry import absolute_ttl
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, clock_of, decode, values
+from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
+from dynamo_ray.wire.frames import HEADER_BYTES
+from tests.native.test_coordinator_fast_path import (
+    CHARTER,
+    NODES,
+    RING,
+    Clock,
+    Cluster,
+    clock,
+    compiled,
+    outcome,
+)
+from tests.native.test_fast_merges import random_state
+from tests.native.test_node_fast_path import NOW_MS, SETTINGS, WALL_MS
+
+__all__ = ["clock"]
+pytestmark = compiled
+
+PARTITION = partition_of(b"key", SETTINGS.partitions)
+OWNERS = RING.owners(PARTITION)
+(SPARE,) = set(NODES) - set(OWNERS)
+
+
+def on_both_paths(clock: Clock, story: Callable[[Cluster], None]) -> Cluster:
+    """Run a story with and without the fast path, compare the results, and return the first."""
+
+    async def both() -> Cluster:
+        clusters = []
+        for with_fast_path in (True, False):
+            clock.now, clock.wall_ms = NOW_MS / 1000, WALL_MS
+            clusters.append(Cluster(clock, with_fast_path))
+            story(clusters[-1])
+            if with_fast_path:
+                clusters[0].server._fast_path.on_tick(clock.now)  # reports its stale reads
+        fast, slow = clusters
+        assert outcome(fast) == outcome(slow)
+        assert len({repr(one.server.coordinator.missed.to_dict()) for one in clusters}) == 1
+        return fast
+
+    return asyncio.run(both())
+
+
+def send(cluster: Cluster, message: Any) -> None:
+    cluster.ask_by_wire([(cluster.server.requests, message)])
+
+
+def ask(cluster: Cluster, message: Any) -> Any:
+    send(cluster, message)
+    cluster.drain(together=False)
+    return cluster.answers[-1][1]
+
+
+def put(
+    value: bytes | None,
+    context: bytes | None = None,
+    ttl_ms: int = 0,
+    quorum: int = 0,
+    strict: bool = False,
+) -> ClientPut:
+    put_id, options = random.Random(repr((value, context))).randbytes(16), (quorum, strict)
+    return ClientPut([b"key"], [value], [context], [put_id], [ttl_ms], RequestOptions(*options))
+
+
+def read(cluster: Cluster, quorum: int = 0) -> tuple[set[bytes], bytes]:
+    """Return the key's values and its context."""
+    done = ask(cluster, ClientGet((b"key",), RequestOptions(quorum, False)))
+    state = done.states[0] or EMPTY_CLOCK
+    return set(values(decode(state))), done.seals[0] + clock_of(state)
+
+
+def deliver_to(cluster: Cluster, *nodes: bytes) -> None:
+    for node in nodes:
+        cluster.pass_on([max(i for i, one in enumerate(cluster.waiting) if one[0] == node)], "")
+
+
+def tick(cluster: Cluster) -> None:
+    cluster.clock.now += 0.125
+    cluster.tick()
+
+
+def test_dynamos_calls_stay_on_the_fast_path(clock: Clock) -> None:
+    def story(cluster: Cluster) -> None:
+        ask(cluster, put(b"empty", read(cluster)[1]))
+        _, context = read(cluster)
+        for value in (b"milk", b"eggs"):
+            ask(cluster, put(value, context))
+        found, context = read(cluster)
+        assert found == {b"milk", b"eggs"}
+        ask(cluster, put(b"both", context, ttl_ms=1000))
+        ask(cluster, put(b"later", b"", ttl_ms=absolute_ttl(WALL_MS + 2000)))
+        for left in ({b"both", b"later"}, {b"later"}, set()):
+            assert read(cluster)[0] == left
+            clock.wall_ms += 1000
+        ask(cluster, put(None, read(cluster)[1]))
+
+    cluster = on_both_paths(clock, story)
+    counted = fast_path_keys(cluster.server._fast_path)
+    assert counted == {"get": 7, "put": 5, "delete": 1, "exact_get": 0} and not cluster.left
+
+
+def forgeries(token: bytes) -> list[bytes]:
+    clock = token[18:]
+    flipped = [token[:i] + bytes([token[i] ^ 1]) + token[i + 1 :] for i in range(len(token))]
+    return [
+        *flipped,
+        *(token[:size] for size in range(1, len(token))),
+        token + b"\0",
+        ContextKeys(CHARTER.cluster_id, [b"s" * 32]).seal(b"other key", clock),
+        token[:2] + ContextKeys(b"x" * 16, [b"s" * 32]).seal(b"key", clock)[2:],
+        token[:2] + ContextKeys(CHARTER.cluster_id, [b"t" * 32]).seal(b"key", clock)[2:],
+    ]
+
+
+@pytest.mark.parametrize("count", [1, 4, 6])
+def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: int) -> None:
+    """The C code verifies four contexts at a time."""
+
+    def story(cluster: Cluster) -> None:
+        (token,) = ask(cluster, put(b"first")).contexts
+        for number, forged in enumerate(forgeries(token)):
+            contexts = [forged if row == number % count else token for row in range(count)]
+            ids = [bytes([row]) * 16 for row in range(count)]
+            batch = ClientPut([b"key"] * count, [b"v"] * count, contexts, ids, [0] * count)
+            (failure,) = ask(cluster, batch).failures
+            assert failure[:2] == (number % count, Code.INVALID_CONTEXT)
+        ask(cluster, replace(batch, contexts=[token] * count, values=[b"valid"] * count))
+
+    assert on_both_paths(clock, story).begun == 2
+
+
+def test_absolute_expiry_is_refused_until_all_members_know_it(clock: Clock) -> None:
+    def story(cluster: Cluster) -> None:
+        for is_known in (True, False, True):
+            cluster.server._features.all_support = lambda level, is_known=is_known: is_known
+            cluster.server.on_view(False)
+            reply = ask(cluster, put(b"%d" % len(cluster.answers), None, absolute_ttl(WALL_MS)))
+            assert (reply == NO_KEEP_EXPIRY) != is_known
+
+    assert on_both_paths(clock, story).begun == 2
+
+
+@pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
+@pytest.mark.parametrize("down", OWNERS, ids=["first", "second", "third"])
+def test_put_goes_to_a_stand_in_on_the_fast_path(clock: Clock, down: bytes, strict: bool) -> None:
+    minter, other = (owner for owner in OWNERS if owner != down)
+
+    def story(cluster: Cluster) -> None:
+        cluster.suspect(frozenset({down}))
+        send(cluster, put(b"milk", strict=strict))
+        deliver_to(cluster, minter, SPARE)
+        assert len(cluster.answers) == (not strict), "a stand-in counts only for a sloppy put"
+        deliver_to(cluster, other)
+        assert not cluster.answers[0][1].failures and not cluster.waiting
+        assert cluster.nodes[SPARE].replica.hints.of_key == {b"key": down}
+        assert not cluster.nodes[other].replica.hints.of_key
+
+    cluster = on_both_paths(clock, story)
+    assert (cluster.begun, cluster.left, cluster.server.in_flight) == (1, 0, 0)
+
+
+@pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
+def test_put_with_one_owner_left_needs_a_sloppy_quorum(clock: Clock, strict: bool) -> None:
+    def story(cluster: Cluster) -> None:
+        cluster.suspect(frozenset(OWNERS[:2]))
+        assert bool(ask(cluster, put(b"milk", strict=strict)).failures) == strict
+        assert ask(cluster, put(b"eggs", quorum=3, strict=strict)).failures
+
+    assert on_both_paths(clock, story).begun == (not strict)
+
+
+def overtake(cluster: Cluster) -> None:
+    """Deliver a put to two owners, and drop its copy for the third."""
+    send(cluster, put(b"milk"))
+    deliver_to(cluster, *OWNERS[:2])
+    cluster.waiting.clear()
+
+
+def merges_sent(cluster: Cluster) -> int:
+    return sum(frame[HEADER_BYTES + 1] == Merge.KIND for _, frame in cluster.said)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 0, 1), (0, 2, 1)])
+@pytest.mark.parametrize("quorum", [1, 2, 3])
+def test_get_that_overtakes_a_put_stays_on_the_fast_path(
+    clock: Clock, order: tuple[int, ...], quorum: int
+) -> None:
+    def story(cluster: Cluster) -> None:
+        overtake(cluster)
+        clock.wall_ms += RECENT_MS - 1
+        send(cluster, ClientGet((b"key",), RequestOptions(quorum, False)))
+        deliver_to(cluster, *(OWNERS[one] for one in order))
+        assert (cluster.answers[-1][1].states[0] is None) == (order[:quorum] == (2,))
+        assert not cluster.waiting and not cluster.left
+        for _ in range(2):
+            tick(cluster)
+        cluster.drain(together=False)
+        assert merges_sent(cluster) == 3 and b"key" in cluster.nodes[OWNERS[2]].maps[PARTITION]
+
+    assert on_both_paths(clock, story).begun == 2
+
+
+def test_older_difference_is_repaired_at_once(clock: Clock) -> None:
+    def story(cluster: Cluster) -> None:
+        overtake(cluster)
+        clock.wall_ms += RECENT_MS
+        assert read(cluster)[0] == {b"milk"}
+        assert b"key" in cluster.nodes[OWNERS[2]].maps[PARTITION]
+
+    on_both_paths(clock, story)
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_owner_that_doubts_its_copy_does_not_count(clock: Clock, place: int) -> None:
+    def story(cluster: Cluster) -> None:
+        overtake(cluster)
+        cluster.nodes[OWNERS[2]].replica.doubted |= {PARTITION}
+        send(cluster, ClientGet((b"key",), RequestOptions(2, True)))
+        answered, first_two = len(cluster.answers), [OWNERS[0], OWNERS[2]]
+        deliver_to(cluster, first_two[place], first_two[1 - place])
+        assert len(cluster.answers) == answered
+        deliver_to(cluster, OWNERS[1])
+        assert cluster.answers[-1][1].states[0] is not None
+
+    on_both_paths(clock, story)
+
+
+def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) -> None:
+    keys = [b"key %d" % number for number in range(3)]
+
+    def story(cluster: Cluster) -> None:
+        rng = random.Random(4)
+        for _ in range(500):
+            clock.wall_ms = rng.choice((7, 50, 50, WALL_MS))  # the versions were minted at 7
+            some = rng.sample(keys, rng.choice((1, 1, 3)))
+            for key in some:
+                state = random_state(rng, State())
+                partition = partition_of(key, SETTINGS.partitions)
+                for owner in RING.owners(partition):
+                    state = rng.choice((state, random_state(rng, decode(state))))
+                    cluster.nodes[owner].maps[partition][key] = state
+                    if rng.random() < 0.1:
+                        del cluster.nodes[owner].maps[partition][key]
+            send(cluster, ClientGet(some, RequestOptions(rng.randint(1, 3), False)))
+            while cluster.waiting:
+                cluster.pass_on([rng.randrange(len(cluster.waiting))], "")
+                if rng.random() < 0.05:
+                    tick(cluster)
+
+    cluster = on_both_paths(clock, story)
+    assert 100 < cluster.left < cluster.begun - 100

@@ -1,0 +1,215 @@
+"""Fuzz tests that feed corrupted input to the C parsers of the fast path.
+
+They assert little themselves. Under `make sanitize`, any out-of-bounds read fails the test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from array import array
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Fetched,
+    GetDone,
+    Merge,
+    Mint,
+    PutDone,
+)
+from dynamo_ray.core.messages.read_replies import encode_reading
+from dynamo_ray.core.versions.version import State, clock_of, decode, is_canonical
+from dynamo_ray.native import module, new_map
+from dynamo_ray.storage.codec import Columns, encode_columns
+from dynamo_ray.storage.frames import BATCH
+from dynamo_ray.storage.frames import frame as frame_of_log
+from dynamo_ray.wire.frames import HEADER_BYTES, pack
+from tests.native.test_coordinator_fast_path import Clock, Cluster, clock  # noqa: F401
+from tests.native.test_exact_fast_path import KEYS, Owner
+from tests.native.test_fast_merges import KEYS as MERGED_KEYS
+from tests.native.test_fast_merges import PARTITIONS, random_state
+from tests.native.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(module() is None, reason="the C library is not built"),
+]
+EDGES = (0, 1, 0x7F, 0x80, 0x90, 0x9F, 0xC0, 0xC4, 0xC6, 0xCF, 0xDC, 0xDD, 0xFF)
+
+
+def damaged(rng: random.Random, intact: bytes, most: int = 80) -> array[int]:
+    """Return an exact-size copy that is truncated or corrupted in its first `most` bytes."""
+    if rng.random() < 0.2:
+        return array("B", intact[: rng.randrange(len(intact))])
+    bad = array("B", intact)
+    for _ in range(rng.choice((1, 1, 2, 8))):
+        value = rng.choice(EDGES) if rng.random() < 0.5 else rng.randrange(256)
+        bad[rng.randrange(min(len(bad), most))] = value
+    return bad
+
+
+def test_node_fast_path_survives_a_million_damaged_requests() -> None:
+    rng, taken = random.Random(1), 0
+    frames = list(history(0, Served(NODES[1]), Served(), 400))
+    payloads = [frame[HEADER_BYTES:] for frame in frames if len(frame) < 2000]
+    for _ in range(1000):
+        lane = Served(with_fast_path=True).fast_path
+        lane.begin(RING, NOW_MS, WALL_MS)
+        taken += sum(lane.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
+        lane.end()
+    assert 10_000 < taken < 500_000
+
+
+def test_node_survives_damaged_states_and_contexts() -> None:
+    """The damage is inside the states, which the rest of a request seldom gets as far as."""
+    rng, node, taken = random.Random(4), Served(NODES[1], with_fast_path=True), Counter()
+    states = [random_state(rng, State()) for _ in range(100)]
+    states += [random_state(rng, decode(one)) for one in states]
+    for number in range(200_000):
+        held, other = (states[rng.choice((0, 100)) + number % 100] for _ in range(2))
+        held = damaged(rng, held, 300).tobytes() if rng.random() < 0.2 else held
+        node.maps[PARTITIONS[0]][MERGED_KEYS[0]] = held
+        if number % 2:
+            state = damaged(rng, other, 300).tobytes()
+            message = Merge(MERGED_KEYS, PARTITIONS, [state], rng.choice((b"", NODES[0])))
+        else:
+            context = damaged(rng, clock_of(other), 300).tobytes()
+            message = Mint(MERGED_KEYS, PARTITIONS, [b"v"], [context], [rng.randbytes(16)], [0])
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        is_taken = node.fast_path.take(array("B", frame_of(1, message)[HEADER_BYTES:]))
+        node.fast_path.end()
+        taken[type(message)] += is_taken
+        assert not is_taken or is_canonical(node.maps[PARTITIONS[0]][MERGED_KEYS[0]])
+    assert all(5000 < count < 95_000 for count in taken.values()), taken
+
+
+def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, taken, cluster = random.Random(5), Counter(), Cluster(clock, with_fast_path=True)
+        fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
+        fast_path.begin(clock.now, 50)
+        compiled, states = fast_path._compiled, [random_state(rng, State()) for _ in range(100)]
+        token = cluster.server.coordinator.routing.contexts.seal(b"key", clock_of(states[0]))
+        put = ClientPut([b"key"], [b"v"], [token], [bytes(16)], [5])
+        requests = [
+            pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:]
+            for one in (put, ClientGet([b"key"]))
+        ]
+        for _ in range(20_000):
+            payload = damaged(rng, requests[0], 300)
+            if compiled.submit_payload(lambda *_: handle, payload):
+                taken["put"] += 1
+                assert msgpack.unpackb(payload)[5] in ([token], [None], [b""])
+            assert compiled.submit_payload(lambda *_: handle, requests[1])
+            compiled.end()
+            cluster.gather_all()
+            for node, _, call, _ in cluster.waiting:
+                state = rng.choice(states)
+                state = damaged(rng, state, 300).tobytes() if rng.random() < 0.4 else state
+                reply = array("B", pack((call, Fetched.KIND, [state], True))[HEADER_BYTES:])
+                taken["reply"] += compiled.take(fast_path._indexes[node], reply)
+            compiled.hand_over()
+            compiled.end()
+            taken["delayed"] += len(compiled.stale_reads()[0])
+            cluster.waiting.clear()
+            cluster.said.clear()
+        assert all(500 < count < 59_000 for count in taken.values()), taken
+
+    asyncio.run(scenario())
+
+
+def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
+        front = Cluster(clock, with_fast_path=True)
+        front.server.exact_requests.has_quorum_reads = True
+        front.server._fast_path.begin(clock.now, WALL_MS)
+        compiled, partition = front.server._fast_path._compiled, partition_of(KEYS[0], 16)
+        fetch = pack((1, FetchExact.KIND, 0, RING.epoch_of(partition), [KEYS[0]], [partition]))
+        get = ClientExact([b"key"], [0], [None], [None], [0], [b""])
+        request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
+        handle, reading = SimpleNamespace(deadline=1e9), encode_reading(b"stamp", b"v", 1, 900)
+        for _ in range(20_000):
+            owner.exact.on_synced(1 << 60)
+            owner.fast_path.begin(RING, NOW_MS, WALL_MS)
+            taken["node"] += owner.fast_path.take(damaged(rng, fetch[HEADER_BYTES:]))
+            owner.fast_path.end()
+            payload = damaged(rng, request) if rng.random() < 0.5 else request
+            taken["request"] += compiled.submit_payload(lambda *_: handle, payload)
+            compiled.end()
+            front.gather_all()
+            for node, _, call, _ in front.waiting:
+                reply = pack((call, FetchedExact.KIND, [reading], [5]))[HEADER_BYTES:]
+                index = front.server._fast_path._indexes[node]
+                taken["reply"] += compiled.take(index, damaged(rng, reply))
+            compiled.hand_over()
+            compiled.end()
+            front.waiting.clear()
+        assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
+
+    asyncio.run(scenario())
+
+
+def test_client_fast_path_survives_a_million_damaged_answers() -> None:
+    class Connection:
+        def open_now(self) -> tuple[int, int]:
+            return 99, 1000
+
+        def send_now(self, frames: bytes, last: int) -> None:
+            pass
+
+    class Future:
+        result: Any = None
+
+        def done(self) -> bool:
+            return False
+
+        def set_result(self, result: Any) -> None:
+            self.result = result
+
+    class Loop:
+        def create_future(self) -> Future:
+            return Future()
+
+    rng, answered = random.Random(2), 0
+    sender = module().Sender(Connection(), Loop(), lambda: 1.0, lambda: None, lambda: None)
+    sender.is_open = True
+    put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
+    get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
+    exact = (b"key",), ExactDone([0], [7], [b"value"], [1500])
+    for row, reply in (put, get, exact) * 333:
+        sender.detach()
+        payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
+        for _ in range(1000):
+            if not sender.waiting:
+                assert sender.submit(row, (2.0, (0, False)), reply is exact[1]) is not None
+            answered += sender.take(damaged(rng, payload, 30))
+    assert 10_000 < answered < 900_000
+
+
+@pytest.mark.parametrize("most", [400, 2000])
+def test_log_replay_survives_damaged_records_with_valid_checksums(most: int) -> None:
+    """Records are corrupted before they are checksummed, so the parser sees the damage."""
+    rng, read = random.Random(3), 0
+    for _ in range(100_000):
+        rows = rng.choice((1, 1, 2, 9))
+        keys = [rng.randbytes(rng.randint(0, 9)) for _ in range(rows)]
+        states = [b"\x01" + rng.randbytes(rng.choice((0, 12, 110))) for _ in range(rows)]
+        payload = encode_columns(Columns([0] * rows, keys, states, ()))
+        corrupted = damaged(rng, payload, most).tobytes() if rng.random() < 0.9 else payload
+        log = array("B", frame_of_log(7, 3, 0, 1, [0], corrupted, BATCH))
+        maps, older = [new_map()], dict[bytes, Any]()
+        replayed = module().replay(log, 0, 7, 3, 0, 0, 2**63, 10, maps, {}, older, None)
+        read += replayed[0]
+        assert len(maps[0].items() - {}.items()) == len(maps[0])
+    assert 10_000 < read < 90_000

@@ -1,0 +1,504 @@
+"""Tests of requests that C code serves while a member's event loop waits, over real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import resource
+import signal
+import socket
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+
+import pytest
+import uvloop
+
+from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
+from dynamo_ray.core.replica.forest import MerkleForest
+from dynamo_ray.core.settings import Limits, Settings
+from dynamo_ray.core.versions.version import decode
+from dynamo_ray.native import has_poller
+from dynamo_ray.server.node import server as nodes
+from dynamo_ray.server.node.fast_path import NodeFastPath
+from dynamo_ray.storage import disk as disks
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.frames import SEGMENT_BYTES
+from dynamo_ray.storage.log import Log
+from dynamo_ray.wire import connections
+from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
+from dynamo_ray.wire.frames import PING, FrameReader, pack
+from dynamo_ray.wire.handshake_protocol import connect
+from dynamo_ray.wire.keys import peer_credentials
+from tests.support.loopback import HOST, Loopback, until
+from tests.support.loopback import run_for_real as run
+
+pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
+SINGLE = Settings(n=1, r=1, w=1, partitions=4)
+MINT_MS = 2000
+
+
+@pytest.fixture(autouse=True)
+def _plain_disks(monkeypatch):
+    """C code writes to the log's file itself only if the disk is exactly a RealDisk."""
+
+    def disk_at(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        return RealDisk(folder)
+
+    monkeypatch.setattr(disks, "disk_at", disk_at)
+
+
+def lease():
+    return asyncio.get_running_loop().lease
+
+
+def states_of(node):
+    return {key: state for states in node.node.replica.maps for key, state in states.items()}
+
+
+class Peer:
+    """A connection to one node, on which a test sends mints and fetches."""
+
+    @classmethod
+    async def of(cls, cluster):
+        peer = cls()
+        peer.node = cluster.nodes["n1"]
+        credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
+        peer.connection = await connect(HOST, peer.node.record.port, credentials)
+        await peer.mint(b"first", b"creates the log's segment")
+        return peer
+
+    async def ask(self, message):
+        epoch = self.node.ring.epochs[message.partitions[0]]
+        fields = self.connection.remote_expiry(MINT_MS), epoch, *to_fields(message)
+        return from_fields(*await self.connection.request(message.KIND, fields, 20))
+
+    async def mint(self, key, value):
+        return await self.ask(Mint([key], [partition_of(key, 4)], [value], [None], [put_id()], [0]))
+
+    async def fetch(self, key):
+        return await self.ask(Fetch([key], [partition_of(key, 4)]))
+
+
+def put_id():
+    return int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10)
+
+
+@contextmanager
+def counting(monkeypatch, owner, name):
+    calls, original = [], getattr(owner, name)
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, lambda *args: calls.append(args) or original(*args))
+        yield calls
+
+
+def test_members_without_c_code_use_uvloop(monkeypatch):
+    loops = [new_event_loop()]
+    monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
+    loops.append(new_event_loop())
+    assert [type(loop) for loop in loops] == [LeasingLoop, uvloop.Loop]
+    for loop in loops:
+        loop.close()
+
+
+def test_requests_in_leases_are_counted_logged_and_recovered(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
+            await client.put("warm-up", b"", w=3)
+            before = coordinator.requests
+            with (
+                counting(monkeypatch, Log, "append") as appends,
+                counting(monkeypatch, Coordinator, "on_begun") as reported,
+            ):
+                for number in range(300):
+                    written = await client.put(b"%d" % (number % 100), b"%d" % number, w=3)
+                    found = await client.get(b"%d" % (number % 100), r=3)
+                    assert (found.value, found.context) == (b"%d" % number, written.context)
+            assert len(appends) < 450 and len(reported) < 300, "most need no Python"
+            assert coordinator.requests - before == 600
+            assert coordinator.coordinator.missed.reads == 300
+            assert coordinator.in_flight == coordinator.coordinator._limit.in_progress == 0
+            assert coordinator._fast_path.stats()[0][0] == 300
+            held = {name: states_of(node) for name, node in cluster.nodes.items()}
+            for name, node in cluster.nodes.items():
+                size = sum(len(key) + len(state) for key, state in held[name].items())
+                assert node.status()["bytes"] == size
+                await until(lambda node=node: not node.wants_sync)
+                assert node.storage._store._ready._synced == node.storage._store.position
+            await cluster.kill_all()
+            await cluster.start_all()
+            assert {name: states_of(node) for name, node in cluster.nodes.items()} == held
+            assert not any(node.storage.recovery["notes"] for node in cluster.nodes.values())
+
+    run(scenario())
+
+
+def test_lease_writes_the_same_log_as_python(tmp_path, monkeypatch):
+    """Python encodes the records of the returned states again, at the same place in a new log."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, rng = await Peer.of(cluster), random.Random(1)
+            log = peer.node.storage._store._ready
+            file, size, position = tmp_path / "n1" / log._path, log._size, log.position
+            with counting(monkeypatch, Log, "append") as appends:
+                keys = [b"%d" % rng.randrange(30) for _ in range(200)]
+                minted = [await peer.mint(key, rng.randbytes(rng.randrange(300))) for key in keys]
+            assert appends == []
+            written = file.read_bytes()
+            os.truncate(file, size)
+            log._size, log.position, log._native = size, position, None
+            for key, one in zip(keys, minted, strict=True):
+                log.append(nodes.Persist(0, [partition_of(key, 4)], [key], one.states, ()))
+            assert file.read_bytes() == written
+
+    run(scenario())
+
+
+def test_put_that_the_log_takes_only_partly_is_refused_and_leaves_no_trace(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            (state,) = (await peer.mint(b"key", b"kept")).states
+            file = tmp_path / "n1" / peer.node.storage._store._ready._path
+            size = file.stat().st_size
+            with file_size_limit(size + 100):
+                refused = await peer.mint(b"key", b"lost")
+            assert isinstance(refused, Refused) and refused.code == Code.READ_ONLY
+            assert file.stat().st_size == size
+            assert (await peer.fetch(b"key")).states == [state]
+            await until(lambda: peer.node.node.replica.lives.begun)
+            assert isinstance(await peer.mint(b"other", b"later"), Minted)
+            held = states_of(peer.node)
+            await cluster.kill_node("n1")
+            restarted = await cluster.start_node("n1", first_start=False)
+            assert states_of(restarted) == held and not restarted.storage.recovery["notes"]
+
+    run(scenario())
+
+
+@contextmanager
+def file_size_limit(size):
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        signal.signal(signal.SIGXFSZ, handler)
+
+
+def test_lease_shows_no_change_before_it_is_durable(tmp_path, monkeypatch):
+    """At durability `synced`, a mint and a read of its key both wait for the fsync."""
+
+    async def scenario():
+        settings = replace(SINGLE, durability="synced")
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=settings) as cluster:
+            peer = await Peer.of(cluster)
+            with peer.node.storage._sync_lock:
+                mint = asyncio.create_task(peer.mint(b"key", b"value"))
+                await until(lambda: b"key" in states_of(peer.node))
+                fetch = asyncio.create_task(peer.fetch(b"key"))
+                assert isinstance(await peer.fetch(b"first"), Fetched)
+                await asyncio.sleep(0.05)
+                assert not mint.done() and not fetch.done()
+            assert (await mint).states == (await fetch).states
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("limit", ["segment", "put ids", "memory check"])
+def test_lease_ends_when_the_node_reaches_a_limit(tmp_path, monkeypatch, limit):
+    """Ten connections each send a mint, and the node reads all of them after one wait."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peers = [await Peer.of(cluster) for _ in range(10)]
+            node = peers[0].node
+            await asyncio.sleep(0.05)
+            monkeypatch.setattr(node, "on_tick", lambda: None)
+            if limit == "segment":
+                node.storage._store._ready._segment_bytes = SEGMENT_BYTES + 1
+            elif limit == "put ids":
+                node.node.replica.puts.limit(4)
+            else:
+                node.housekeeping._trusted_bytes = 1
+            with counting(monkeypatch, type(node), "on_lease_logged") as logged:
+                await asyncio.gather(*(peer.mint(b"first", b"value") for peer in peers))
+            assert len(logged[0][1].keys) <= 2
+
+    run(scenario())
+
+
+def test_replies_that_the_socket_does_not_take_arrive_whole_and_in_order(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            (state,) = (await peer.mint(b"key", os.urandom(15_000))).states
+            peer.connection._transport.pause_reading()
+            (there,) = peer.node.listener.connections
+            fetches = []
+            while not there._transport.get_write_buffer_size() or len(fetches) % 50:
+                fetches.append(asyncio.create_task(peer.fetch(b"key")))
+                await asyncio.sleep(0)
+            peer.connection._transport.resume_reading()
+            assert {one.states[0] for one in await asyncio.gather(*fetches)} == {state}
+
+    run(scenario())
+
+
+def test_requests_beyond_the_allowance_wait_in_the_queue(tmp_path):
+    async def scenario():
+        settings = Settings(limits=Limits(in_flight=4))
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
+            clients = [await cluster.connect() for _ in range(12)]
+            for client in clients:
+                await client.get("key")
+            path, most = cluster.coordinators["c1"]._fast_path, []
+            for name in cluster.nodes:
+                cluster.hang(name)
+            gets = [asyncio.create_task(client.get("key")) for client in clients]
+            for _ in range(20):
+                await asyncio.sleep(0.001)
+                most.append(path._compiled.unanswered)
+            assert max(most) == 4
+            for get in gets:
+                get.cancel()
+
+    run(scenario())
+
+
+def test_error_in_a_lease_closes_only_its_connection(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            failing, other = await Peer.of(cluster), await Peer.of(cluster)
+            errors = []
+            asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
+            with monkeypatch.context() as patch:
+                patch.setattr(NodeFastPath, "lend", lambda self: 1 / 0)
+                with pytest.raises(Exception, match=r"lost|closed"):
+                    await failing.fetch(b"first")
+            assert [type(one["exception"]) for one in errors] == [ZeroDivisionError]
+            assert isinstance(await other.fetch(b"first"), Fetched)
+
+    run(scenario())
+
+
+def test_timers_run_while_requests_never_stop(tmp_path):
+    """A process sends fetches without pause, and none of them needs Python."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            transport = peer.connection._transport
+            transport.pause_reading()
+            epoch, partition = peer.node.ring.epochs[0], 0
+            frame = pack((1001, Fetch.KIND, 0, epoch, [b"key"], [partition]))
+            fd = transport.get_extra_info("socket").fileno()
+            flood = await asyncio.create_subprocess_exec(
+                sys.executable, "-c", FLOOD, str(fd), frame.hex(), pass_fds=[fd]
+            )
+            try:
+                before = lease().chunks, lease().ends
+                await until(lambda: lease().chunks > before[0] + 5000, 30)
+                assert lease().ends - before[1] < 2500
+                assert flood.returncode is None
+            finally:
+                flood.kill()
+                await flood.wait()
+
+    run(scenario())
+
+
+FLOOD = """
+import os, select, sys
+fd, frame = int(sys.argv[1]), bytes.fromhex(sys.argv[2])
+while os.write(fd, frame) and select.select([fd], [], [], 30)[0] and os.read(fd, 4096):
+    pass
+"""
+
+
+def test_closed_connections_leave_no_link(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            for _ in range(20):
+                (await Peer.of(cluster)).connection.abort()
+            await until(lambda: not asyncio.get_running_loop()._links, 20)
+
+    run(scenario())
+
+
+def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path, monkeypatch):
+    refused = []
+
+    def refuse(listening):
+        # A real limit would also hit the files that the node writes in the background.
+        refused.append(listening)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, errors = await Peer.of(cluster), []
+            asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
+            with socket.create_connection((HOST, peer.node.record.port)):
+                with monkeypatch.context() as patch:
+                    patch.setattr(socket.socket, "accept", refuse)
+                    await until(lambda: refused, 20)
+                    for _ in range(50):
+                        assert isinstance(await peer.fetch(b"first"), Fetched)
+                assert errors == [] and len(refused) < 25
+                await until(lambda: peer.node.listener.strangers, 20)
+
+    run(scenario())
+
+
+def test_connection_that_drains_after_close_is_not_aborted_later(tmp_path, monkeypatch):
+    monkeypatch.setattr(connections, "_LINGER_S", 0.5)
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, errors = await Peer.of(cluster), []
+            asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
+            while not peer.connection._transport.get_write_buffer_size():
+                peer.connection.send(PING, [bytes(100_000)])
+                peer.connection.flush()
+            peer.connection.close()
+            await asyncio.sleep(0.6)
+            assert errors == []
+
+    run(scenario())
+
+
+def test_append_that_is_repeated_after_a_torn_frame_is_recovered(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            file = tmp_path / "n1" / peer.node.storage._store._ready._path
+            with ExitStack() as full:
+                full.enter_context(file_size_limit(file.stat().st_size + 100))
+                take_back = Log.take_back
+                monkeypatch.setattr(
+                    Log, "take_back", lambda *args: full.close() or take_back(*args)
+                )
+                (state,) = (await peer.mint(b"key", b"value")).states
+            await cluster.kill_node("n1")
+            restarted = await cluster.start_node("n1", first_start=False)
+            assert states_of(restarted)[b"key"] == state and not restarted.storage.recovery["notes"]
+
+    run(scenario())
+
+
+def test_changes_of_a_lease_reach_the_merkle_trees(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peers = [await Peer.of(cluster) for _ in range(5)]
+            replica = peers[0].node.node.replica
+
+            async def branches(forest):
+                await until(lambda: forest.on_tick() or all(map(forest.is_up_to_date, range(4))))
+                return [forest.branches(partition) for partition in range(4)]
+
+            for number in range(8):  # several connections, so that a lease logs several frames
+                keys = [b"%d" % (number * at) for at in range(5)]
+                await asyncio.gather(*map(Peer.mint, peers, keys, keys))
+                assert await branches(replica.forest) == await branches(MerkleForest(replica.maps))
+
+    run(scenario())
+
+
+def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=SINGLE) as cluster:
+            client, limit = await cluster.connect(), cluster.coordinators["c1"].coordinator._limit
+            for keys, adapts in ((100, False), (200, True)):
+                await client.get_many([b"%d" % number for number in range(keys)])
+                assert bool(limit._throughput) == adapts
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("size", [1000, 5000])
+def test_callers_that_are_never_all_idle_stay_on_the_fast_path(tmp_path, size):
+    """Their gets are batched, so replies are large although no single value is."""
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client, rng = await cluster.connect(), random.Random(size)
+
+            async def caller(key):
+                for _ in range(20):
+                    await asyncio.sleep(rng.random() * 0.002)
+                    await client.put(key, bytes(size), (await client.get(key)).context)
+
+            await asyncio.gather(*(caller(b"%d" % number) for number in range(32)))
+            fast = dict(cluster.coordinators["c1"].metrics()["dynamo_fast_path_operations_total"])
+            assert min(fast["get"], fast["put"]) > 20 * 32 / 2
+
+    run(scenario())
+
+
+def exchange_in_pieces(peer, values, pause_s):
+    """Mint each value with a blocking socket, in writes that end inside frames. Return the replies.
+
+    This runs in a thread, because the event loop would end the lease for each write.
+    """
+    reader, replies = FrameReader(), []
+    epoch = peer.node.ring.epochs[partition_of(b"key", 4)]
+    frames = []
+    for number, value in enumerate(values):
+        mint = Mint([b"key"], [partition_of(b"key", 4)], [value], [None], [put_id()], [0])
+        expires_ms = peer.connection.remote_expiry(10_000)
+        frames.append(pack((1001 + 2 * number, Mint.KIND, expires_ms, epoch, *to_fields(mint))))
+    with socket.socket(fileno=os.dup(peer.connection._fd)) as plain:
+        plain.settimeout(20)
+        for small, large in zip(frames[::2], frames[1::2], strict=True):
+            for piece in (small + large[:50], large[50:60], large[60:-1], large[-1:]):
+                plain.sendall(piece)
+                time.sleep(pause_s)
+        while len(replies) < len(values):
+            replies += [one for one in reader.feed(plain.recv(1 << 20)) if one[1] != PING]
+    return replies
+
+
+@pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["in one lease", "across leases"])
+def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            peer.connection._transport.pause_reading()
+            (there,) = peer.node.listener.connections
+            values = [os.urandom(size) for size in (5, 300_000, 70, SINGLE.limits.value_bytes) * 5]
+            with counting(monkeypatch, there, "data_received") as in_python:
+                replies = await asyncio.to_thread(exchange_in_pieces, peer, values, pause_s)
+            versions = [decode(reply[2][0]).versions[0] for reply in replies]
+            assert [one.payload for one in versions] == values
+            assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
+            if pause_s > 0.01:
+                assert in_python, "a tick ends the lease in the middle of a frame"
+            else:
+                in_c = sum(map(len, values)) - sum(len(data) for (data,) in in_python)
+                assert in_c > 100_000, "no large frame was put together in C"
+
+    run(scenario())
+
+
+def test_damaged_frame_that_takes_several_reads_closes_its_connection(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            (there,) = peer.node.listener.connections
+            frame = pack((1001, Mint.KIND, bytes(1_000_000)))
+            peer.connection._transport.write(frame[:-1] + b"!")
+            await until(lambda: there.fault is not None)
+            assert list(states_of(peer.node)) == [b"first"]
+
+    run(scenario())

@@ -1,0 +1,735 @@
+"""Tests that a node's fast path takes only simple requests and matches the slow path exactly."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+from array import array
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+from zlib import crc32
+
+import pytest
+
+from dynamo_ray import native
+from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
+from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted, Persist
+from dynamo_ray.core.node.node import Fsync, Node, SendReply
+from dynamo_ray.core.replica.fast_path import FastResults
+from dynamo_ray.core.replica.forest import DirtyKeys, Hasher, MerkleForest
+from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.replica.unpersisted import Changes
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.deltas import DELTA, STATE, is_delta
+from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.version import clock_of, is_simple
+from dynamo_ray.native import ENVIRONMENT, CompiledHasher, compiled_node, module, new_map
+from dynamo_ray.server.node.storage import size_of
+from dynamo_ray.storage.codec import Columns, encode_columns
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.frames import BATCH, DELTAS, StoreId
+from dynamo_ray.storage.frames import frame as frame_of_log
+from dynamo_ray.storage.log import PACKED_BYTES_MAX, Log
+from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
+from tests.core.histories import placement
+from tests.support.loopback import Loopback, run
+
+compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
+
+NODES = [bytes([i]) * 8 for i in (1, 2, 3)]
+SETTINGS = Settings(n=3, r=2, w=2, partitions=16)
+RING = claim([Member(node, f"n{i}") for i, node in enumerate(NODES)], SETTINGS.partitions, 3)
+LONG_BYTES = 1 << 14  # native/bytes.h
+NOW_MS, WALL_MS = 50_000, 1_766_000_000_000
+INCARNATION = b"\x00\x01" + b"i" * 12
+
+
+class Served:
+    """A storage node without I/O that answers request frames, with or without the fast path."""
+
+    def __init__(
+        self,
+        node: bytes = NODES[0],
+        with_fast_path: bool = False,
+        ring: Ring = RING,
+        logs_first: bool = False,
+    ) -> None:
+        self.ring = ring
+        self.logs_first = logs_first
+        self.logged_first = 0
+        self.maps = [new_map() if with_fast_path else {} for _ in range(SETTINGS.partitions)]
+        owned = frozenset(range(SETTINGS.partitions))
+        self.replica = Replica(node, SETTINGS, self.maps, owned)
+        self.node = Node(self.replica, SETTINGS, placement(ring, SETTINGS))
+        self.node.on_incarnation(INCARNATION)
+        self.replica.doubted |= {RING.partitions - 1}
+        self.log: list[tuple[Any, ...]] = []
+        self.taken = 0
+        self.fast_path = compiled_node(self.node, SETTINGS) if with_fast_path else None
+        self._out: list[bytes] = []
+
+    def ask(self, frame: bytes) -> bytes:
+        """Handle a request frame and return the reply frames."""
+        if self.fast_path is None or not self._take(frame):
+            for call, kind, *fields in FrameReader().feed(frame):
+                self._general(call, from_fields(kind, fields[2:]), fields[0], fields[1])
+        out, self._out = self._out, []
+        return b"".join(out)
+
+    def records(self) -> tuple[Any, ...]:
+        """Return the node's in-memory data and its log, for comparison with another node."""
+        puts, lives = self.replica.puts.generations, self.replica.lives
+        hints = vars(self.replica.hints), self.replica.kept
+        return self.maps, puts, lives.ended, lives.last, self.replica.queue.held, hints, self.log
+
+    def _take(self, frame: bytes) -> bool:
+        assert self.fast_path.begin(self.ring, NOW_MS, WALL_MS)
+        is_taken = self.fast_path.take(memoryview(frame)[HEADER_BYTES:])
+        done = self.fast_path.end()
+        assert is_taken or done == (b"", [], b"", [], None), "a rejected request had effects"
+        self.taken += is_taken
+        record = self.node.fast_log_record(done) if self.logs_first else None
+        shown = self.node.ready_replies(done) if self.logs_first else b""
+        if shown:
+            self._out.append(shown)
+        elif record is None:
+            self._perform(self.node.on_fast_path((None, 0), done))
+        else:
+            self._log(record)
+            assert done[-1] is not None and done[-1].size == size_of(record)
+            assert done[-1].growth == Changes.of(done[-1]).growth
+            columns = record_columns(record)
+            assert log_frame(*columns) == python_frame(Columns(*map(list, columns)))
+            self._out.append(self.node.on_logged(done, record))
+            self.logged_first += 1
+        return bool(is_taken)
+
+    def _log(self, record: Persist) -> None:
+        hints = list(record.hints) if any(record.hints) else []  # both are encoded alike
+        self.log.append((record.partitions, record.keys, record.states, hints))
+
+    def _general(self, call: int, message: Any, expires_ms: int, epoch: bytes) -> None:
+        to = None, call
+        self._perform(self.node.on_request(to, message, expires_ms, NOW_MS, WALL_MS, epoch))
+
+    def _perform(self, out: list[Any]) -> None:
+        for one in out:
+            if isinstance(one, Persist):
+                self._log(one)
+                self._perform(self.node.on_appended(one.position))
+            elif isinstance(one, Fsync):
+                self._perform(self.node.on_synced(self.replica.queue.last))
+            elif isinstance(one, SendReply) and isinstance(one.message, Frames):
+                self._out.append(one.message.frames)
+            elif isinstance(one, SendReply):
+                fields = to_fields(one.message)
+                self._out.append(pack((one.to[1], one.message.KIND, *fields)))
+
+
+def record_columns(record: Persist) -> tuple[Any, ...]:
+    """Return a record's columns without converting them to lists."""
+    return record.partitions, record.keys, record.states, record.hints
+
+
+def python_frame(columns: Columns, place: tuple[int, ...] = (5, 6, 72, 7)) -> bytes:
+    """Return the log frame that the Python code builds for the columns."""
+    kind = DELTAS if any(map(is_delta, columns.states)) else BATCH
+    return frame_of_log(*place, sorted(set(columns.partitions)), encode_columns(columns), kind)
+
+
+def log_frame(*columns: Any) -> bytes:
+    """Return the log frame that the C code builds for the columns, or b"" if it builds none."""
+    frame: bytes | None = module().record_frame(*columns, 5, 6, 72, 7, 1 << 24)
+    return frame or b""
+
+
+def rows_of(done: FastResults) -> list[tuple[int, bytes, bytes | None]]:
+    """Return the partition, key and new state of each row that the fast path changed."""
+    changes = done[-1]
+    if changes is None:
+        return []
+    return list(zip(changes.partitions, changes.keys, changes.after, strict=True))
+
+
+def frame_of(call: int, message: Any, expires_ms: int = NOW_MS + 1000) -> bytes:
+    epoch = RING.epoch_of(message.partitions[0])
+    return pack((call, message.KIND, expires_ms, epoch, *to_fields(message)))
+
+
+def history(seed: int, other: Served, held: Served, length: int) -> Iterator[bytes]:
+    """Yield random request frames, mostly simple ones, with repeated keys and put ids.
+
+    With an odd seed, some requests also carry hints.
+    """
+    rng = random.Random(seed)
+    keys = [b"key %d" % i for i in range(rng.choice((3, 30, 300)))]
+    ids = [rng.randbytes(16) for _ in range(50)]
+    values = [rng.randbytes(rng.choice((0, 1, 100, 300, 5000, 20_000))) for _ in range(20)]
+    states: dict[bytes, list[bytes]] = {}
+    contexts = [b""]
+    for call in range(1, 2 * length, 2):
+        some = rng.choices(keys, k=rng.choice((1, 1, 1, 2, 5, 40)))
+        at = dict(zip(some, partitions_of(some, SETTINGS.partitions), strict=True))
+        route = RING.epoch_of(at[some[0]])
+        some = [key for key in some if RING.epoch_of(at[key]) == route]
+        where, stand_in = [at[key] for key in some], rng.random() < 0.03 * (seed % 2)
+        hint_for, what, is_plain = NODES[2] * stand_in, rng.random(), rng.random() < 0.7
+        message: Any = Fetch(some, where)
+        if what < 0.5:
+            message = Mint(
+                some,
+                where,
+                [None if not is_plain and rng.random() < 0.2 else rng.choice(values)
+                 for _ in some],
+                [None if is_plain or rng.random() < 0.5 else rng.choice(contexts)
+                 for _ in some],
+                [rng.choice(ids) if rng.random() < 0.2 else rng.randbytes(16)
+                 for _ in some],
+                [0 if is_plain or rng.random() < 0.8 else 5000 for _ in some],
+                hint_for,
+            )  # fmt: skip
+            if rng.random() < 0.5:
+                for _, kind, *fields in FrameReader().feed(other.ask(frame_of(call, message))):
+                    for key, state in zip(some, fields[0], strict=True) if kind == 20 else ():
+                        states.setdefault(key, []).extend([state] if state else [])
+        elif what < 0.75 and (known := [key for key in some if states.get(key)]):
+            merged = [rng.choice(states[key]) for key in known]
+            is_durable = rng.random() < 0.05
+            message = Merge(known, [at[key] for key in known], merged, hint_for, is_durable)
+        yield frame_of(call, message, rng.choice((NOW_MS + 1000,) * 6 + (0, NOW_MS - 5)))
+        contexts += map(clock_of, list(held.maps[where[0]].values())[:2])
+        del contexts[:-5]
+
+
+@compiled
+def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
+    taken = requests = logged_first = 0
+    for seed in range(30):
+        plain = Served()
+        fast, ahead = Served(with_fast_path=True), Served(with_fast_path=True, logs_first=True)
+        for one in (plain, fast, ahead) if seed % 6 == 0 else ():
+            one.node.handover.closed = frozenset(range(seed % 4, 16, 4))
+        for frame in history(seed, Served(NODES[1]), plain, 200):
+            assert plain.ask(frame) == fast.ask(frame) == ahead.ask(frame), seed
+            assert plain.records() == fast.records() == ahead.records(), seed
+            requests += 1
+        taken += fast.taken
+        logged_first += ahead.logged_first
+    assert 0.3 * requests < taken < 0.9 * requests, "one of the two paths was rarely used"
+    assert logged_first > 250, "too few records were logged ahead of the state machine"
+
+
+@compiled
+def test_fast_path_leaves_only_moving_partitions_to_the_state_machine() -> None:
+    """A moving partition refuses writes, but other partitions must stay on the fast path."""
+    node, (keys, (partition, other)) = (
+        Served(with_fast_path=True),
+        of_one_route_and_two_partitions(),
+    )
+    node.node.handover.closed = frozenset({partition})
+    for at, is_taken in ((partition, False), (other, True)):
+        key, before = keys[at == other], node.taken
+        (answer,) = FrameReader().feed(node.ask(frame_of(1, mint_of([key], [at], b"v"))))
+        assert (answer[1] == Minted.KIND, node.taken > before) == (is_taken, is_taken)
+    node.node.handover.closed = frozenset()
+    node.ask(frame_of(1, mint_of(keys[:1], [partition], b"v")))
+    assert node.taken == 2 and keys[0] in node.maps[partition]
+
+
+@compiled
+def test_chunk_of_frames_gives_same_results_as_single_frames() -> None:
+    """The fast path consumes a chunk up to the first non-simple, damaged or incomplete frame."""
+    rng, all_taken = random.Random(3), 0
+    for seed in range(30):
+        one_by_one, at_once = Served(with_fast_path=True), Served(with_fast_path=True)
+        frames = list(history(seed, Served(NODES[1]), one_by_one, 60))
+        frames = [frame for frame in frames if len(frame) < LONG_BYTES]
+        while frames:
+            some, frames = frames[: (count := rng.choice((1, 2, 9)))], frames[count:]
+            if rng.random() < 0.2:
+                bad = bytearray(some[-1])
+                bad[rng.randrange(len(bad))] ^= 1 << rng.randrange(8)
+                some[-1] = bytes(bad)
+            elif rng.random() < 0.2:
+                some[-1] = some[-1][: rng.randrange(len(some[-1]))]
+            expected = 0
+            for served in (one_by_one, at_once):
+                served.fast_path.begin(RING, NOW_MS, WALL_MS)
+            for frame in some:
+                is_whole = len(frame) > HEADER_BYTES and crc32(frame[HEADER_BYTES:]) == (
+                    int.from_bytes(frame[8:HEADER_BYTES], "big")
+                )
+                is_frame = frame.startswith(frames_prefix(len(frame) - HEADER_BYTES))
+                if not (is_whole and is_frame and one_by_one.fast_path.take(frame[HEADER_BYTES:])):
+                    break
+                expected += len(frame)
+            assert at_once.fast_path.take_frames(b"".join(some)) == expected
+            all_taken += expected
+            done, same = one_by_one.fast_path.end(), at_once.fast_path.end()
+            assert (*done[:4], rows_of(done)) == (*same[:4], rows_of(same))
+            for served in (one_by_one, at_once):
+                served._perform(served.node.on_fast_path((None, 0), done))
+        assert one_by_one.records() == at_once.records()
+    assert all_taken > 10_000
+
+
+@compiled
+def test_fast_path_checksums_match_zlib_at_any_length() -> None:
+    node, (_, partitions) = Served(with_fast_path=True), of_one_route(1)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    for size in range(1, 700):
+        frame = frame_of(2 * size + 1, Fetch([bytes([size % 251]) * size], partitions))
+        assert node.fast_path.take_frames(frame) == len(frame)
+    answers, requests, *_ = node.fast_path.end()
+    assert len(FrameReader().feed(answers)) == len(requests) == 699
+    keys, partitions = of_one_route(20)
+    for size in range(1, 700, 7):  # answers of all lengths
+        node.ask(frame_of(1, mint_of(keys, partitions, bytes([size % 251]) * size)))
+        (reply,) = FrameReader().feed(
+            node.ask(frame_of(3, Fetch(keys[: size % 20 or 1], partitions[: size % 20 or 1])))
+        )
+        assert reply[2][0].endswith(bytes([size % 251]) * size)
+
+
+def frames_prefix(length: int) -> bytes:
+    """Return the first 8 header bytes of a frame whose payload has the given length."""
+    return b"DR\x01\x00" + max(0, length).to_bytes(4, "big")
+
+
+@compiled
+def test_fast_path_changes_nothing_for_a_damaged_payload_it_rejects() -> None:
+    """A corrupted payload is either rejected without effect or handled as on the slow path."""
+    rng = random.Random(7)
+    for seed in range(10):
+        held, plain, fast = Served(), Served(), Served(with_fast_path=True)
+        for frame in history(seed, Served(NODES[1]), held, 100):
+            payload = bytearray(frame[HEADER_BYTES:])
+            for _ in range(30):
+                bad = payload[: rng.randint(0, len(payload))]
+                if bad and rng.random() < 0.8:
+                    bad = bytearray(payload)
+                    for _ in range(rng.choice((1, 1, 2, 8))):
+                        bad[rng.randrange(min(len(bad), 60))] = rng.randrange(256)
+                invalid = frames_prefix(len(bad)) + crc32(bad).to_bytes(4, "big") + bad
+                before = [dict(of) for of in fast.maps]
+                if not fast._take(invalid):
+                    assert fast.maps == before
+                    continue
+                assert plain.ask(invalid) == b"".join(fast._out)
+                assert plain.records() == fast.records()
+                # The payload was a valid request and may have stored an invalid state, so reset.
+                plain, fast = Served(), Served(with_fast_path=True)
+            held.ask(frame)
+            assert plain.ask(frame) == fast.ask(frame)
+
+
+def of_one_route(count: int) -> tuple[list[bytes], list[int]]:
+    """Return `count` keys that have the same owners, and the partition of each."""
+    keys = [b"key %d" % i for i in range(20 * count)]
+    rows = list(zip(keys, partitions_of(keys, SETTINGS.partitions), strict=True))
+    route = RING.epoch_of(rows[0][1])
+    some = [(key, at) for key, at in rows if RING.epoch_of(at) == route][:count]
+    return [key for key, _ in some], [at for _, at in some]
+
+
+def of_one_route_and_two_partitions() -> tuple[list[bytes], tuple[int, int]]:
+    """Return two keys with the same owners but different partitions, and those partitions."""
+    keys, partitions = of_one_route(20)
+    second = next(i for i, at in enumerate(partitions) if at != partitions[0])
+    return [keys[0], keys[second]], (partitions[0], partitions[second])
+
+
+def mint_of(keys: list[bytes], partitions: list[int], value: bytes) -> Mint:
+    ids = [random.Random(key + value).randbytes(16) for key in keys]
+    return Mint(keys, partitions, [value] * len(keys), [None] * len(keys), ids, [0] * len(keys))
+
+
+@compiled
+def test_fast_path_takes_no_request_once_its_answers_are_too_long() -> None:
+    """Replies are limited to the batch size, or one chunk of requests could produce gigabytes."""
+    node, most = Served(with_fast_path=True), SETTINGS.limits.batch_bytes
+    keys, partitions = of_one_route(5)
+    node.ask(frame_of(1, mint_of(keys, partitions, bytes(most // 200))))
+    one, all_of_them = Fetch(keys[:1], partitions[:1]), Fetch(keys * 50, partitions * 50)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    assert not node.fast_path.take(frame_of(3, all_of_them)[HEADER_BYTES:])
+    taken = [node.fast_path.take(frame_of(call, one)[HEADER_BYTES:]) for call in range(5, 1005, 2)]
+    assert taken == [True] * 198 + [False] * 302
+    answers, requests, *_ = node.fast_path.end()
+    assert len(FrameReader().feed(answers)) == len(requests) == 198
+
+
+@compiled
+def test_fetch_reports_doubted_or_unowned_partition_as_incomplete() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
+    for doubted in (
+        frozenset[int](),
+        frozenset(partitions),
+        frozenset[int](),
+        set(partitions),
+        set[int](),
+    ):
+        node.replica.doubted = doubted  # type: ignore[assignment]
+        (reply,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
+        assert reply[3] is not bool(doubted)
+    node.replica.owned = frozenset()
+    (reply,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
+    assert reply[3] is False and node.taken == 6
+
+
+@compiled
+def test_fast_path_skips_messages_that_expect_no_answer() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    for call, is_taken in ((0, False), (2, False), (3, True)):
+        assert (
+            node.fast_path.take(frame_of(call, Fetch(keys, partitions))[HEADER_BYTES:]) == is_taken
+        )
+    node.fast_path.end()
+
+
+@compiled
+def test_fast_path_skips_mints_for_keys_whose_life_has_ended() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
+    node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
+    for is_over in (True, False):
+        (node.replica.lives.ended.add if is_over else node.replica.lives.ended.discard)(keys[0])
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        taken = node.fast_path.take(frame_of(3, mint_of(keys, partitions, b"after"))[HEADER_BYTES:])
+        node.fast_path.end()
+        assert taken is not is_over
+
+
+@compiled
+def test_fast_path_skips_requests_whose_epoch_does_not_fit_all_keys() -> None:
+    node, other = Served(with_fast_path=True), 1
+    while RING.epoch_of(other) == RING.epoch_of(0):
+        other += 1
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    for partitions, is_known in (([0, 0], True), ([0, other], False), ([0, 10**6], False)):
+        frame = frame_of(1, Fetch([b"one", b"two"], partitions))
+        assert node.fast_path.take(frame[HEADER_BYTES:]) is is_known
+    node.fast_path.end()
+
+
+def test_fast_path_request_does_not_overtake_a_general_message() -> None:
+    """After a slow-path message, later frames take the slow path too. A ping is exempt."""
+    frames = [
+        pack((call, kind)) for call, kind in ((7, PING), (1, 12), (3, 99), (9, PING), (5, 12))
+    ]
+    tried: list[int] = []
+
+    def take(payload: memoryview) -> bool:
+        tried.append(payload[1])
+        return payload[2] == 12
+
+    assert FrameReader().feed(b"".join(frames), take=take) == [
+        [7, PING],
+        [3, 99],
+        [9, PING],
+        [5, 12],
+    ]
+    assert tried == [7, 1, 3]
+
+
+@compiled
+def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
+    """A read of another key does not wait. If the append fails, all waiting calls are refused."""
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
+    mint = mint_of(keys[:1], partitions[:1], b"value")
+    new, other = (Fetch(keys[at : at + 1], partitions[at : at + 1]) for at in (0, 1))
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    for call, message in ((1, mint), (3, new), (5, other)):
+        assert node.fast_path.take(frame_of(call, message)[HEADER_BYTES:])
+    _, answer = node.node.on_fast_path(None, node.fast_path.end())
+    assert [call for call, *_ in FrameReader().feed(answer.message.frames)] == [5]
+    refused = [out.message for out in node.node.on_append_failed() if isinstance(out, SendReply)]
+    assert sorted(call for one in refused for call in one.calls) == [1, 3]
+
+
+@compiled
+def test_maps_match_the_log_if_an_allocation_fails() -> None:
+    """Each allocation fails in turn. Unfinished requests are undone and get no partial answer."""
+    memory = pytest.importorskip("_testcapi")
+    every, where = of_one_route(15)
+    keys, partitions = every[:12], where[:12]
+    other = Served(NODES[1])
+    other.ask(frame_of(1, mint_of(every[12:], where[12:], b"of another node")))
+    states = [other.maps[at][key] for key, at in zip(every[12:], where[12:], strict=True)]
+    failed: list[bool] = []
+    for failing in range(1000):
+        node = Served(with_fast_path=True)
+        node.ask(frame_of(1, mint_of(keys[:4], partitions[:4], b"before")))
+        known = Merge(keys[:1], partitions[:1], [node.maps[partitions[0]][keys[0]]])
+        mints = [mint_of(keys, partitions, value) for value in (b"one", b"two", b"two")]
+        sibling = replace(mint_of(keys, partitions, b"sibling"), contexts=[CONCURRENT] * 12)
+        copied = Merge(every[12:], where[12:], states, hint_for=NODES[2])
+        messages = copied, mints[0], sibling, Fetch(keys, partitions), *mints[1:], known
+        payloads = [frame_of(3, message)[HEADER_BYTES:] for message in messages]
+        logged, done = [dict(of) for of in node.maps], None
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        memory.set_nomemory(failing, failing + 1)
+        has_failed = False
+        try:
+            for payload in payloads:
+                node.fast_path.take(payload)
+        except MemoryError:
+            has_failed = True
+        try:
+            done = node.fast_path.end()
+        except MemoryError:
+            has_failed = True
+        memory.remove_mem_hooks()
+        if done is not None and (
+            done[0] or done[2]
+        ):  # otherwise nothing is logged, as in server/node/fast_path.py
+            for at, key, after in rows_of(done):
+                logged[at][key] = after
+            FrameReader().feed(done[0] + done[2])
+        assert node.maps == logged, failing
+        hinted = {key for key, at in zip(every[12:], where[12:], strict=True) if key in logged[at]}
+        assert node.replica.hints.of_key.keys() == hinted, failing
+        failed.append(has_failed)
+        if failing > 10 and not any(failed[-10:]):
+            break
+    assert sum(failed) > 50 and not any(failed[-10:]), "the loop ended before the last allocation"
+
+
+@compiled
+def test_fast_path_column_behaves_like_a_list() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(3)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"value"))[HEADER_BYTES:])
+    changes = node.fast_path.end()[-1]
+    assert changes is not None and len(changes) == 3  # type: ignore[arg-type]
+    for column, same in ((changes.keys, keys), (changes.partitions, partitions)):
+        assert len(column) == 3 and repr(column) == repr(same) and same[1] in column
+        assert (column[0], column[-1], column[1:], [*column]) == (same[0], same[-1], same[1:], same)
+        assert column == same and same == column and column != same[1:] and column == column[:]
+        with pytest.raises(IndexError):
+            column[3]
+    assert changes.keys == changes.keys != changes.partitions
+
+
+@compiled
+def test_compiled_merkle_trees_equal_those_of_python() -> None:
+    """The trees cover simple and other states of many sizes, with several keys per bucket."""
+    plain = Served()
+    for seed in range(8):
+        for frame in history(seed, Served(NODES[1]), plain, 100):
+            plain.ask(frame)
+    of: dict[bytes, bytes] = {}
+    for number, state in enumerate(state for of in plain.maps for state in of.values()):
+        of |= {b"%d of %d" % (number, copy): state for copy in range(20)}
+    assert 20 < sum(not is_simple(state) for state in of.values()) < len(of) - 20
+    table = new_map()
+    table.update(of)
+    general, fast = MerkleForest([of]), MerkleForest([table])
+    fast.hasher = CompiledHasher(module())
+    for changed in ([], [b"0 of 0"], list(of)[:500]):
+        of |= zip(changed, reversed(list(of.values())), strict=False)
+        table.update(of)
+        for forest in (general, fast):
+            forest.mark([0] * len(changed), changed)
+            while not forest.is_up_to_date(0):
+                forest.on_tick()
+        assert general.branches(0) == fast.branches(0) != bytes(WIDTH)
+        assert [general.buckets(0, i) for i in range(32)] == [fast.buckets(0, i) for i in range(32)]
+
+
+@compiled
+def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
+    rng = random.Random(9)
+    for _ in range(200):
+        marks: list[DirtyKeys] = []
+        for _ in range(rng.randrange(5)):
+            keys = [rng.randbytes(rng.randrange(40)) for _ in range(rng.randrange(20))]
+            marks.append(([rng.randrange(6) for _ in keys], tuple(keys)))
+        general, fast = ({at: bytearray(BUCKETS) for at in (0, 1, 4)} for _ in range(2))
+        if nonempty := [mark for mark in marks if mark[1]]:  # also test the fast path's own columns
+            keys, partitions = of_one_route(20)
+            node = Served(with_fast_path=True)
+            node.fast_path.begin(RING, NOW_MS, WALL_MS)
+            node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"v"))[HEADER_BYTES:])
+            changes = node.fast_path.end()[-1]
+            assert changes is not None
+            marks += [nonempty[0], (changes.partitions, changes.keys)]
+        Hasher().mark_stale(general, marks)
+        CompiledHasher(module()).mark_stale(fast, marks)
+        assert general == fast
+    for stale, invalid in (
+        ({0: bytearray(BUCKETS)}, ([0], [b"a", b"b"])),
+        ({0: bytearray(BUCKETS)}, ([0], ["text"])),
+        ({0: bytearray(BUCKETS)}, ([None], [b"a"])),
+        ({0: bytearray(BUCKETS - 1)}, ([0], [b"a"])),
+        ({0: bytes(BUCKETS)}, ([0], [b"a"])),
+        ({}, ([0],)),
+        ({}, (5, [b"a"])),
+    ):
+        with pytest.raises((TypeError, ValueError)):
+            module().mark_stale(stale, [invalid])
+
+
+@compiled
+def test_compiled_log_frames_equal_those_of_python() -> None:
+    rng = random.Random(5)
+    for _ in range(500):
+        rows = rng.choice((1, 1, 2, 7, 8, 9, 50, 200))
+        partitions = [rng.randrange(rng.choice((4, 256, 10_000))) for _ in range(rows)]
+        keys = [rng.randbytes(rng.randint(1, 40)) for _ in range(rows)]
+        forms = [STATE, STATE, DELTA] if rows < 9 else [STATE]
+        states = [
+            rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
+        ]
+        share = rng.choice((0, 0.5, 1))
+        hints = [rng.randbytes(rng.choice((8, 16))) * (rng.random() < share) for _ in range(rows)]
+        columns = Columns(partitions, keys, states, rng.choice((hints, hints, ())))
+        place = rng.randrange(2**32), rng.randrange(2**40), 72, rng.randrange(2**50)
+        assert module().record_frame(*columns, *place, 1 << 20) == python_frame(columns, place)
+    for hints in ([b"12345678"] * 2, [None]):
+        assert module().record_frame([1], [b"key"], [b"state"], hints, 0, 0, 0, 0, 10**6) is None
+    for invalid in (
+        ([70_000], [b"key"], [b"state"]),
+        ([1], [b"key", b"more"], [b"state"]),
+        ([1], [b"key"], [None]),
+        ([1], [b"key"], [bytearray(5)]),
+        ([1], [b"key"], [bytes(10**6)]),
+        ([], [], []),
+    ):
+        assert module().record_frame(*invalid, (), 0, 0, 0, 0, 10**6) is None
+
+
+@compiled
+def test_log_takes_the_fast_paths_columns_that_python_must_encode(tmp_path: Path) -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    mint = mint_of(keys, partitions, bytes(PACKED_BYTES_MAX // 2))
+    assert node.fast_path.take(frame_of(1, mint)[HEADER_BYTES:])
+    disk, owner = RealDisk(tmp_path), StoreId(bytes(16), NODES[0])
+    log = Log(disk, owner, 0, 0, segments=[], on_segment=lambda number: None)
+    assert log.append(node.node.fast_log_record(node.fast_path.end())) == 1
+    assert log.held > PACKED_BYTES_MAX
+
+
+@compiled
+def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
+    compiled = module().Node
+    with pytest.raises(TypeError, match="tables"):
+        compiled([new_map(), {}], FastResults, 0, 0, 0, 0)
+    node = compiled([new_map(), new_map()], FastResults, 0, 0, 0, 0)
+    for early in (node.end, lambda: node.take(b"")):
+        with pytest.raises(RuntimeError, match="begin"):
+            early()
+    one, few = array("Q", [0]), (b"",)
+    rest = (set(), new_map(), new_map(), frozenset(), frozenset())
+    with pytest.raises(ValueError, match="one epoch per partition"):
+        node.begin(b"", one, *rest, few, {}, 0, 0, 0, 0)
+    with pytest.raises(ValueError, match="one epoch per partition"):
+        node.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0)
+    with pytest.raises(ValueError, match="64 bits"):
+        node.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0)
+
+
+@compiled
+def test_undone_fast_path_request_leaks_no_memory() -> None:
+    """The request is undone at its second key, whose life has ended."""
+    node = Served(with_fast_path=True)
+    keys, partitions = of_one_route(2)
+    node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
+    node.replica.lives.ended.add(keys[1])
+    payloads = [
+        frame_of(5, mint_of(keys, partitions, bytes(1000 + i)))[HEADER_BYTES:] for i in range(300)
+    ]
+    before = [dict(of) for of in node.maps]
+    tracemalloc.start()
+    for payload in payloads:
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        assert not node.fast_path.take(payload)
+        node.fast_path.end()
+    own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, __file__)])
+    taken = sum(trace.size for trace in own.traces)
+    tracemalloc.stop()
+    assert node.maps == before and taken < 100_000
+
+
+@compiled
+def test_fast_path_skips_merges_of_only_empty_states() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
+    node.fast_path.begin(RING, NOW_MS, WALL_MS)
+    assert not node.fast_path.take(frame_of(1, Merge(keys, partitions, [b""] * 2))[HEADER_BYTES:])
+
+
+@compiled
+def test_fast_path_skips_partitions_whose_map_is_a_dict() -> None:
+    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
+    for of, is_taken in ((new_map(), True), ({}, False)):
+        node.maps[partitions[0]] = of
+        node.fast_path.begin(RING, NOW_MS, WALL_MS)
+        assert node.fast_path.take(frame_of(1, Fetch(keys, partitions))[HEADER_BYTES:]) is is_taken
+        node.fast_path.end()
+    with pytest.raises(TypeError, match="tables"):
+        module().replay(b"", 0, 0, 0, 0, 0, 0, 1, node.maps, {}, {}, None)
+
+
+@compiled
+def test_fast_path_is_unavailable_if_turned_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ENVIRONMENT, "0")
+    assert module() is None and native.why_unused() == f"{ENVIRONMENT}=0 is set"
+
+
+@compiled
+def test_fast_path_built_from_other_sources_is_not_used(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """After a `git pull`, the library is older than its sources until `make setup` runs."""
+    assert native.found.__wrapped__() == (module(), "")
+    monkeypatch.setattr(native, "checksum_of", lambda folder: module().SOURCES + 1)
+    assert native.found.__wrapped__()[0] is None
+    assert "run `make setup`" in caplog.text
+
+
+def test_reason_for_a_missing_fast_path_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reason must be available at run time, because pip hides the output of the build."""
+    monkeypatch.setattr(native, "FOLDER", tmp_path)
+    for error, name, text, why in (
+        (ModuleNotFoundError(), "", "", "it was not built during installation"),
+        (ModuleNotFoundError(), "_compiled.txt", "no gcc\n", "no gcc"),
+        (ModuleNotFoundError(), "_compiled.other.so", "", "it was built for another Python"),
+        (ImportError("no GLIBC_2.99"), "", "", "it cannot be loaded: no GLIBC_2.99"),
+    ):
+        if name:
+            (tmp_path / name).write_text(text)
+        monkeypatch.setattr(native, "import_module", Mock(side_effect=error))
+        assert native.found.__wrapped__() == (None, why)
+
+
+@pytest.mark.parametrize("with_fast_path", ["0", pytest.param("1", marks=compiled)])
+def test_cluster_works_with_and_without_fast_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_fast_path: str
+) -> None:
+    monkeypatch.setenv(ENVIRONMENT, with_fast_path)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client = await cluster.connect()
+            await client.put_many({f"key:{i}": b"%d" % i for i in range(300)})
+            await client.put("key:1", b"one", context=(await client.get("key:1")).context)
+            await client.delete("key:2")
+            found = await client.get_many([f"key:{i}" for i in range(300)])
+            assert [found[f"key:{i}"].values for i in range(4)] == [(b"0",), (b"one",), (), (b"3",)]
+            await cluster.kill_all()
+            await cluster.start_all()
+            client = await cluster.connect()
+            assert (await client.get("key:299")).value == b"299"
+
+    run(story())
+
+
+assert Minted.KIND == 20

@@ -1,0 +1,310 @@
+"""Tests of datasets of whole rows. Their tasks run in this process, without Ray."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypedDict
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pydantic
+import pytest
+from ray.data.extensions import ArrowTensorArray, ArrowVariableShapedTensorArray
+
+import dynamo_ray
+from dynamo_ray.actors.object_column import object_column
+from dynamo_ray.cluster.lifecycle import client_at
+from dynamo_ray.core.add_ons.keys import COLUMNS_PREFIX
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import BatchError, WrongTypeError
+from dynamo_ray.redis.logic.own_keys import is_own
+from tests.cli.bulk.loading import loaded
+from tests.support.loopback import Threaded
+
+SAMPLE = Path(__file__).parents[1] / "stored" / "rows" / "rows.json"
+DAY, NUMBERS = date(2026, 3, 4), count()
+CUBE = np.arange(12, dtype="float32").reshape(3, 2, 2) / 10
+EVERY = pa.table(
+    {
+        "id": pa.array([1, 2, 3], pa.int32()),
+        "large": pa.array([2**64 - 1, None, 0], pa.uint64()),
+        "flag": [True, None, False],
+        "text": ["2026-03-04", None, ""],
+        "blob": [b"\xff", None, b""],
+        "digest": pa.array([b"ab", None, b"\0\0"], pa.binary(2)),
+        "day": [DAY, None, date.min],
+        "seen": pa.array([1_792_891_800_000_001, None, -1], pa.timestamp("us", "Europe/Berlin")),
+        "fine": pa.array([1_700_000_000_123_456_789, None, -1], pa.timestamp("ns")),
+        "clock": pa.array([time(1, 2, 3), None, time()], pa.time32("ms")),
+        "span": pa.array([-1, None, 10**15], pa.duration("ns")),
+        "price": pa.array([Decimal("1.50"), None, Decimal("9" * 30)], pa.decimal128(32, 2)),
+        "half": pa.array(np.array([0.1, 1, 2], "float16")),
+        "vector": pa.array([[0.1, None, 7.038531e-26, 1e-45], None, []], pa.list_(pa.float32())),
+        "pair": pa.array([[1, 2], [0, None], [3, 4]], pa.list_(pa.int8(), 2)),
+        "nested": [{"days": [DAY], "n": 0.1}, None, {"days": None, "n": None}],
+        "map": pa.array([[(1, DAY)], None, []], pa.map_(pa.int64(), pa.date32())),
+        "category": pa.array(["a", None, "a"]).dictionary_encode(),
+        "uuid": pa.array([UUID(int=7).bytes, None, bytes(16)], pa.uuid()),
+        "nothing": pa.nulls(3),
+        "tensor": ArrowTensorArray.from_numpy(CUBE),
+        "arrow": pa.FixedShapeTensorArray.from_numpy_ndarray(CUBE),
+        "ragged": ArrowVariableShapedTensorArray.from_numpy([CUBE[0], CUBE[1, :1], CUBE[2]]),
+    }
+)
+
+
+class Store:
+    """A prefix of a cluster that no other test uses."""
+
+    def __init__(self, served: Threaded, client: Any) -> None:
+        self.client, self.prefix = client, f"t{next(NUMBERS)}:"
+        where = {"address": served.address, "token": served.cluster.token}
+        self._options = {**where, "key": "id", "prefix": self.prefix}
+
+    def write(self, *blocks: Any, **options: Any) -> None:
+        tasks = [one if isinstance(one, Iterator) else [pa.table(one)] for one in blocks]
+        dataset = SimpleNamespace(tasks=tasks, write_datasink=None, schema=lambda **_: None)
+        dynamo_ray.write_dataset(dataset, **self._options | options)
+
+    def read(self, **options: Any) -> pa.Table:
+        (table,) = dynamo_ray.read_dataset(**self._options | options)
+        return table.sort_by(table.column_names[0])
+
+    def put(self, values: dict[str, bytes]) -> None:
+        self.client.put_many({self.prefix + key: value for key, value in values.items()})
+
+    def stored(self) -> dict[str, bytes]:
+        found = self.client.scan(self.prefix)
+        return {key.decode().removeprefix(self.prefix): one.value for key, one in found}
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
+    folder = tmp_path_factory.mktemp("rows")
+    with Threaded(folder, nodes=3, settings=Settings(partitions=4)) as threaded:
+        yield threaded
+
+
+@pytest.fixture
+def store(served: Threaded, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    module = "dynamo_ray.actors.datasets"
+    monkeypatch.setattr(f"{module}.write_to", lambda data, write: map(write, data.tasks))
+    monkeypatch.setattr(f"{module}.dataset_of", lambda read, n, *_: list(read(range(n))))
+    with client_at(served.address, served.cluster.token, timeout_s=30) as client:
+        yield Store(served, client)
+
+
+def assert_same(found: pa.Table, wanted: pa.Table) -> None:
+    assert found.column_names == wanted.column_names
+    assert [name for name in wanted.column_names if not found[name].equals(wanted[name])] == []
+
+
+@pytest.mark.parametrize("codec", [None, "objects", "cloudpickle"])
+def test_columns_and_types_come_back(store: Store, codec: str | None) -> None:
+    store.write(EVERY[:1], EVERY[1:], EVERY[:0], codec=codec)
+    assert_same(store.read(codec=codec), EVERY)
+
+
+def test_the_stored_sample_is_read(store: Store) -> None:
+    sample = json.loads(SAMPLE.read_text())
+    store.put({key: value.encode() for key, value in sample["rows"].items()})
+    store.client.exact.put(f"dynamo-ray:columns:{store.prefix}", sample["types"].encode())
+    assert_same(store.read(), EVERY)
+
+
+@pytest.mark.parametrize("key", ["id", "day", "seen", "price", "uuid", "nested.n", "clock,id"])
+def test_keys_and_values_are_those_of_load(store: Store, tmp_path: Path, key: str) -> None:
+    table = EVERY if key == "id" else EVERY[:1]
+    pq.write_table(table, tmp_path / "rows.parquet")
+    store.write(table, key=key.split(","))
+    assert store.stored() == loaded(tmp_path / "rows.parquet", key).values != {}
+
+
+def test_rows_of_load_get_their_types_from_a_schema(store: Store, tmp_path: Path) -> None:
+    pq.write_table(EVERY, file := tmp_path / "rows.parquet")
+    store.put(values := loaded(file, "id").values)
+    assert store.read().to_pylist() == [json.loads(one) for one in values.values()]
+    assert_same(store.read(schema=pq.read_schema(file)), EVERY)
+
+
+def test_cells_of_csv_get_their_types_from_a_schema(store: Store, tmp_path: Path) -> None:
+    (file := tmp_path / "rows.csv").write_text("id,x,ok,zip\n1,12.50,TRUE,007\n2,,,\n")
+    store.put(loaded(file, "id").values)
+    wanted = pa.table({"id": [1, 2], "x": [12.5, None], "ok": [True, None], "zip": ["007", ""]})
+    assert_same(store.read(schema=wanted.schema), wanted)
+    with pytest.raises(WrongTypeError, match="'007' in the column 'zip'"):
+        store.read(schema=pa.schema({"zip": pa.int64()}))
+
+
+@pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
+def test_nan_and_infinity_do_not_become_null(store: Store, kind: Any) -> None:
+    table = pa.table({"id": range(4), "x": pa.array([np.nan, -np.inf, None, -0.0], kind)})
+    store.write(table)
+    assert repr(store.read()["x"].to_pylist()) == "[nan, -inf, None, -0.0]"
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "kind"),
+    [
+        (None, DAY, "date32"),
+        (1, 1.5, "double"),
+        (np.uint8(200), np.int8(-1), "int16"),
+        ([], [DAY], "list<item: date32"),
+        (Decimal("100.5"), Decimal("0.25"), "decimal128(5, 2)"),
+        (2**53 + 1, 1.5, "pickled"),
+        (1, "1", "pickled"),
+    ],
+)
+def test_blocks_may_differ(store: Store, one: Any, other: Any, kind: str) -> None:
+    store.write({"id": [1], "x": [one]}, {"x": [other], "id": [2]}, {"id": [3], "y": [DAY]})
+    found = store.read()
+    assert found.to_pydict() == {"id": [1, 2, 3], "x": [one, other, None], "y": [None, None, DAY]}
+    assert kind in str(found["x"].type)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ([b"abc"], ["YWJj"]),
+        ([DAY], ["2026-03-04"]),
+        ([np.float32(0.1)], [0.1]),
+        ([datetime(2026, 1, 1)], [datetime(2026, 1, 1, tzinfo=UTC)]),
+        [ArrowTensorArray.from_numpy(CUBE.reshape(1, n, -1)) for n in (3, 4)],
+    ],
+)
+def test_types_that_json_would_confuse_need_objects(store: Store, one: Any, other: Any) -> None:
+    blocks = pa.table({"id": [1], "x": one}), pa.table({"id": [2], "x": other})
+    with pytest.raises(BatchError, match=r"1 of 2 keys failed.*the column 'x' has type"):
+        store.write(*blocks)
+    assert_same(store.read(), blocks[0])
+    store.write(*blocks, codec="objects")
+    for found, block in zip(store.read(codec="objects")["x"].to_pylist(), blocks, strict=True):
+        assert np.array_equal(found, block["x"][0].as_py())
+
+
+@pytest.mark.parametrize(
+    ("column", "value"),
+    [
+        ("vector", [0.123456789012]),
+        ("price", "0.001"),
+        ("seen", "2026-01-01T00:00:00"),
+        ("clock", "01:02:03.000001"),
+        ("day", 5),
+        ("nested", {"new": 1}),
+        ("tensor", [1.0]),
+    ],
+)
+def test_a_value_is_never_changed_to_fit(store: Store, column: str, value: Any) -> None:
+    store.write(EVERY)
+    store.put({"4": json.dumps({column: value}).encode()})
+    with pytest.raises(WrongTypeError, match=f":4' has .* in the column '{column}'"):
+        store.read()
+
+
+def test_an_invalid_row_fails_alone(store: Store) -> None:
+    with pytest.raises(BatchError, match="3 of 4 keys failed"):
+        store.write({"id": ["a", None, "", "d"], "x": object_column([{"n": 1}, 1, 1, {1: DAY}])})
+    assert store.read().to_pylist() == [{"id": "a", "x": {"n": 1}}]
+
+
+def test_types_are_forgotten_only_when_their_rows_are_gone(store: Store) -> None:
+    store.write({"id": [1], "x": [DAY]})
+    with pytest.raises(BatchError):
+        store.write({"id": [2], "x": [5]})
+    store.client.delete(f"{store.prefix}1")
+    store.write({"id": [2], "x": [5]})
+    assert store.read().to_pylist() == [{"id": 2, "x": 5}]
+    assert is_own(COLUMNS_PREFIX + b"p:")
+
+
+def test_a_job_that_starts_meanwhile_does_not_erase_the_types(store: Store) -> None:
+    def blocks() -> Iterator[pa.Table]:
+        yield EVERY
+        store.write()  # the rows still wait for their batch to fill
+
+    store.write(blocks())
+    assert_same(store.read(), EVERY)
+
+
+def test_types_apply_to_longer_and_shorter_prefixes(store: Store) -> None:
+    store.write({"id": [11, 21], "x": [DAY, DAY]}, prefix=f"{store.prefix}a:")
+    store.put({"a:12": b"{}"})
+    assert store.read()["x"].to_pylist() == [DAY, None, DAY]
+    assert store.read(prefix=f"{store.prefix}a:1").to_pydict() == {"id": [11, 12], "x": [DAY, None]}
+
+
+def test_columns_that_a_row_lacks_are_null(store: Store) -> None:
+    store.write(EVERY)
+    store.put({"4": b"{}"})
+    assert [one[3].is_valid for one in store.read().columns[1:]] == [False] * (
+        EVERY.num_columns - 1
+    )
+
+
+def test_objects_of_a_client_become_rows(store: Store) -> None:
+    encode, now = dynamo_ray.codec("objects").encode, datetime.now(UTC)
+    store.put({f"{n}": encode({"v": CUBE[n], "at": now, "d": {f"k{n}": n}}) for n in range(3)})
+    found = store.read(codec="objects")
+    assert found["v"].equals(EVERY["tensor"])
+    assert found.drop_columns("v").to_pylist()[1] == {"id": "1", "at": now, "d": {"k1": 1}}
+    with pytest.raises(WrongTypeError, match="pass the codec that wrote it"):
+        store.read()
+
+
+@dataclass
+class Line:
+    price: Decimal
+
+
+@dataclass
+class Order:
+    day: date
+    lines: list[Line]
+
+
+class OrderModel(pydantic.BaseModel):
+    day: date
+    lines: list[Line]
+
+
+class OrderDict(TypedDict):
+    day: date
+    lines: list[Line]
+
+
+@pytest.mark.parametrize("kind", [Order, OrderModel, OrderDict])
+def test_rows_are_objects_of_a_type(store: Store, kind: Any) -> None:
+    table = pa.table({"id": [1], "day": [DAY], "lines": [[{"price": Decimal("1.50")}]]})
+    order = kind(day=DAY, lines=[Line(Decimal("1.50"))])
+    store.write(table, codec=kind)
+    assert dynamo_ray.codec(kind).decode(store.stored()["1"]) == order
+    assert_same(store.read(codec=kind), table)
+    pairs = store.read(codec=kind, key=None)
+    assert pairs["value"].to_pylist() == [order]
+    store.write(pairs, codec=kind, key=None, prefix="")
+    with pytest.raises(BatchError, match="day"):
+        store.write(table.drop_columns("day"), codec=kind)
+    if kind is not OrderDict:  # which keeps unknown fields
+        with pytest.raises(BatchError, match="more"):
+            store.write(table.append_column("more", [[1]]), codec=kind)
+
+
+def test_a_resolver_gets_rows(store: Store) -> None:
+    store.write({"id": [1], "x": [5]})
+    store.client.put(f"{store.prefix}1", b'{"x": 2}', context=dynamo_ray.CONCURRENT)
+    found = store.read(siblings=lambda both: {"x": sum(one.value["x"] for one in both)})
+    assert found.to_pylist() == [{"id": 1, "x": 7}]
+
+
+def test_one_column_is_stored_under_keys_of_any_type(store: Store) -> None:
+    store.write({"day": [DAY], "x": [0.5]}, key=None, columns=("day", "x"), codec="json")
+    assert store.stored() == {"2026-03-04": b"0.5"}

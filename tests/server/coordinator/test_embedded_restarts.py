@@ -1,0 +1,109 @@
+"""Tests of which coordinator a client with `coordination="client"` uses after an outage."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.embedded import embedded_channel
+from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
+from tests.support.loopback import Loopback, run, until
+
+SETTINGS = Settings(partitions=2)
+
+
+@asynccontextmanager
+async def looking_up(folder):
+    """Yield a cluster whose nodes are down, a client, its channel, and a queue for lookups.
+
+    A lookup waits for the next result, so it is as rare as the test wants.
+    """
+    async with Loopback(folder, nodes=3, coordinators=0, settings=SETTINGS) as cluster:
+        results = asyncio.Queue()
+        place = EmbeddedCoordinator(await channel_with(cluster, cluster.view()), results.get)
+        client = AsyncClient(Session([], None, {"here": place}))
+        await client.session.open(5.0)
+        await client.exact.put("key", b"value")
+        await cluster.stop_all()
+        await until(lambda: place._looking)
+        yield cluster, client, place, results
+        await client.close()
+
+
+async def start_at_new_ports(cluster, before):
+    """Start the stopped nodes while the ports that they have in the view `before` are taken."""
+    listen = asyncio.get_running_loop().create_server
+    others = [await listen(asyncio.Protocol, one.host, one.port) for one in before.nodes().values()]
+    await cluster.start_all()
+    for other in others:
+        other.close()
+
+
+async def channel_with(cluster, view):
+    return await embedded_channel(cluster.charter, cluster.secrets, view)
+
+
+@pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])
+def test_lookup_that_found_no_node_does_not_prolong_the_outage(tmp_path, nodes_return):
+    async def story():
+        async with looking_up(tmp_path) as (cluster, client, _, results):
+
+            async def restart():
+                await cluster.start_all()
+                await asyncio.sleep(1.0)
+
+            useless = await channel_with(cluster, View())
+            if nodes_return == "before the lookup ends":
+                await restart()
+            results.put_nowait(useless)
+            await asyncio.sleep(0.1)
+            if nodes_return == "after it":
+                await restart()
+            assert (await client.exact.get("key")).value == b"value"
+            assert useless._server._closing
+
+    run(story())
+
+
+def test_coordinator_that_has_reconnected_is_kept(tmp_path):
+    async def story():
+        async with looking_up(tmp_path) as (cluster, _, place, results):
+            first = place._server
+            await cluster.start_all()
+            await asyncio.sleep(1.0)
+            results.put_nowait(await channel_with(cluster, cluster.view()))
+            await asyncio.sleep(0.1)
+            assert results.empty()
+            assert place._server is first
+
+    run(story())
+
+
+def test_new_addresses_are_used_even_if_they_were_unreachable_during_the_lookup(tmp_path):
+    async def story():
+        async with looking_up(tmp_path) as (cluster, client, place, results):
+            await start_at_new_ports(cluster, place._server.view)
+            found = await channel_with(cluster, cluster.view())
+            for peer in found._server.peers.values():
+                peer.close()
+            results.put_nowait(found)
+            await asyncio.sleep(1.0)
+            assert (await client.exact.get("key")).value == b"value"
+
+    run(story())
+
+
+def test_coordinator_that_knows_no_node_does_not_wait_for_one(tmp_path):
+    async def story():
+        began = runtime.monotonic()
+        (await channel_with(Loopback(tmp_path, settings=SETTINGS), View())).close()
+        assert runtime.monotonic() - began < 0.1
+
+    run(story())

@@ -1,0 +1,272 @@
+"""Tests of a cluster whose nodes run out of memory or disk, and of how limits are determined."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.admin.status import Status, status
+from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
+from dynamo_ray.process import memory
+from dynamo_ray.server import host
+from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
+from dynamo_ray.server.node import housekeeping
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.puts import load_puts, save_puts
+from tests.support.loopback import Loopback, rest, run, run_for_real, until
+
+VALUE = bytes(10_000)
+ONE, THREE = Settings(n=1, r=1, w=1, partitions=8), Settings(partitions=8)
+PATIENT = {"timeout_s": 9.0}  # long enough for a busy machine
+
+
+def little_memory(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    """Set each node's memory limit, and report the memory of the shared test process as 0."""
+    monkeypatch.setenv(ENVIRONMENT, limit)
+    for module in (host, housekeeping):
+        monkeypatch.setattr(module, "resident", lambda: 0)
+
+
+async def fill(client: object, first: int = 0) -> int:
+    """Put new keys until the cluster is full, and return the number of the first refused key."""
+    for number in range(first, first + 2000):
+        try:
+            await client.put(f"key:{number}", VALUE)  # type: ignore[attr-defined]
+        except ClusterFullError:
+            return number
+    raise AssertionError("it was never full")
+
+
+async def status_of(cluster: Loopback, client: object) -> Status:
+    return await status(client.session, cluster.credentials)  # type: ignore[attr-defined]
+
+
+def test_a_full_cluster_refuses_new_data_and_nothing_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    little_memory(monkeypatch, "2MB")
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=THREE) as cluster:
+            client = await cluster.connect(**PATIENT)
+            count = await fill(client)
+            assert 100 < count < 200
+            found = await status_of(cluster, client)
+            assert {node.state for node in found.nodes} == {"full"} and not found.healthy
+            for node in found.nodes:
+                assert node.memory["bound"] == 2_000_000 <= node.memory["used"] < 2_200_000
+            assert (await client.get("key:0")).values == (VALUE,)
+            await client.put("key:0", b"shorter")
+            with pytest.raises(ClusterFullError, match="memory") as full:
+                await client.put("new", VALUE)
+            assert not full.value.retryable and isinstance(full.value, UnavailableError)
+            with pytest.raises(BatchError) as failed:
+                await client.put_many({"new": VALUE, "newer": VALUE})
+            assert not failed.value.retryable and len(failed.value.failures) == 2
+            puts = (client.put(f"many:{i}", VALUE) for i in range(3000))
+            errors = await asyncio.gather(*puts, return_exceptions=True)
+            assert {type(one) for one in errors} == {ClusterFullError}, "wrong error type"
+            await client.delete_many([f"key:{number}" for number in range(1, 50)])
+            await until(lambda: not any(n.node.admission.shortage for n in cluster.nodes.values()))
+            assert (await status_of(cluster, client)).healthy
+            await client.put("new", VALUE)
+
+    run_for_real(story())
+
+
+def test_node_over_its_memory_bound_after_restart_serves_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=THREE) as cluster:
+            client = await cluster.connect(**PATIENT)
+            await client.put_many({f"key:{i}": VALUE for i in range(150)})
+            await cluster.kill_all()
+            little_memory(monkeypatch, "1MB")
+            await cluster.start_all()
+            client = await cluster.connect(**PATIENT)
+            await until(lambda: all(n.node.admission.shortage for n in cluster.nodes.values()))
+            assert len(await client.get_many([f"key:{i}" for i in range(150)])) == 150
+            with pytest.raises(ClusterFullError):
+                await client.put("new", VALUE)
+            await client.delete("key:0")
+            assert {n.state for n in (await status_of(cluster, client)).nodes} == {"full"}
+
+    run(story())
+
+
+def test_other_nodes_take_writes_that_a_full_node_refuses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    little_memory(monkeypatch, "1GB")
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=4, coordinators=1, settings=THREE) as cluster:
+            client = await cluster.connect(**PATIENT)
+            small = cluster.nodes["n1"]
+            monkeypatch.setattr(small.housekeeping, "_budget", MemoryBudget("1MB"))
+            small.housekeeping.check_usage(0.0)
+            for number in range(250):
+                await client.put(f"key:{number}", VALUE)
+            assert (
+                small.node.admission.memory.is_critical
+                and small.node.admission.shortage == "memory"
+            )
+            assert small.node.admission.memory.used < 2_000_000
+            # The full node accepts the rows that need no more memory, and other nodes the rest.
+            shorter = {f"key:{number}": b"short" for number in range(0, 250, 50)}
+            await client.put_many(shorter | {f"new:{number}": VALUE for number in range(100)})
+            await client.put_many({key: VALUE for key in shorter})
+            found = await client.get_many([f"key:{i}" for i in range(250)])
+            assert all(one.values == (VALUE,) for one in found.values()) and len(found) == 250
+
+    run_for_real(story())
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
+def test_overwrites_never_fill_a_small_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float
+) -> None:
+    """Old log segments are deleted before the disk gets too full for a snapshot."""
+    total = 30 * MIB
+    write = RealDisk.write
+
+    def admission(disk: RealDisk) -> tuple[int, int]:
+        used = 0
+        for folder, _, files in os.walk(tmp_path):  # tolerates concurrent deletions
+            for name in files:
+                with suppress(FileNotFoundError):
+                    used += os.stat(os.path.join(folder, name)).st_size
+        return max(0, total - used), total
+
+    def write_slowly(disk: RealDisk, path: str, parts: Iterable[bytes]) -> None:
+        if "snap-" in path:
+            rest(pause_s)
+        write(disk, path, parts)
+
+    monkeypatch.setattr(RealDisk, "room", admission)
+    monkeypatch.setattr(RealDisk, "write", write_slowly)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
+            for _ in range(80):
+                await client.put_many({f"key:{i}": bytes(20_000) for i in range(50)})
+                assert admission(node.storage._disk)[0] > 0
+            assert node.status()["snapshot"]["generation"] >= 2 and node.status()["lacks"] == ""
+            remembered = len(node.node.replica.puts)
+            kept = load_puts(node.storage._disk)
+            assert 1000 < len(kept) <= remembered
+            await cluster.kill_all()
+            await cluster.start_all()
+            assert len(cluster.nodes["n1"].node.replica.puts) >= len(kept)
+
+    run(story())
+
+
+def test_put_ids_are_read_back_unless_their_file_is_damaged(tmp_path: Path) -> None:
+    disk = RealDisk(tmp_path)
+    puts = {b"%016d" % i: b"%038d" % i for i in range(1000)}
+    assert load_puts(disk) == {}
+    save_puts(disk, puts)
+    assert load_puts(disk) == puts
+    content = bytearray((tmp_path / "PUTS").read_bytes())
+    content[100] ^= 1
+    (tmp_path / "PUTS").write_bytes(content)
+    assert load_puts(disk) == {}, "a damaged file should be ignored entirely"
+
+
+# ---- resource limits
+
+
+@pytest.mark.parametrize(
+    ("groups", "limits", "wanted"),
+    [
+        ("0::/pod/box\n", {"pod/box/cpu.max": "max 100000\n", "pod/cpu.max": "350000 100000"}, 3),
+        ("0::/\n", {"cpu.max": "50000 100000\n"}, 1),
+        (
+            "4:cpu,cpuacct:/box\n",
+            {"cpu/box/cpu.cfs_quota_us": "400000\n", "cpu/box/cpu.cfs_period_us": "100000\n"},
+            4,
+        ),
+        ("4:cpu:/\n", {"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100000\n"}, 8),
+        ("", {}, 8),
+    ],
+)
+def test_core_count_respects_container_limits(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    groups: str,
+    limits: dict[str, str],
+    wanted: int,
+) -> None:
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
+    (tmp_path / "own").write_text(groups)
+    for name, text in limits.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(host, "memory", lambda: 2**40)
+    assert host.cores() == wanted
+    monkeypatch.setattr(host, "memory", lambda: 0)  # unknown
+    assert host.cores() == wanted
+    monkeypatch.setattr(host, "memory", lambda: 2**30)
+    assert host.cores() == min(wanted, 2), "each core needs 0.5 GiB"
+
+
+def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv(ENVIRONMENT, raising=False)
+    monkeypatch.setattr(host, "memory", lambda: 10**10)
+    assert [MemoryBudget().bound(nodes) for nodes in (1, 5)] == [5 * 10**9, 10**9]
+    assert MemoryBudget("80%").bound(4) == 2 * 10**9
+    assert (
+        MemoryBudget("2GB").bound(4) == 2 * 10**9 and MemoryBudget("1.5 GiB").bound(1) == 3 * 2**29
+    )
+    monkeypatch.setenv(ENVIRONMENT, "300 MB")
+    assert MemoryBudget().bound(9) == 300 * 10**6
+    monkeypatch.delenv(ENVIRONMENT)
+    assert MemoryBudget().bound(10**6) > MIN_DATA_BYTES, "the limit should fit an empty node"
+    monkeypatch.setattr(host, "memory", lambda: 0)
+    assert MemoryBudget().bound(3) == 0
+
+
+@pytest.mark.parametrize("limit", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
+def test_invalid_memory_limit_is_refused_with_an_example(limit: str) -> None:
+    with pytest.raises(ValueError, match="like 2GB or 50%"):
+        MemoryBudget(limit)
+
+
+@pytest.mark.parametrize(
+    ("groups", "limits", "least"),
+    [
+        ("0::/pod/box\n", {"pod/box/memory.max": "max\n", "pod/memory.max": "5000\n"}, 5000),
+        ("0::/\n", {"memory.max": "7000\n"}, 7000),
+        ("4:memory:/box\n0::/\n", {"memory/memory.limit_in_bytes": "6000\n"}, 6000),
+        ("4:memory:/box\n", {"memory/box/memory.limit_in_bytes": f"{2**63 - 4096}\n"}, None),
+        ("", {}, None),
+    ],
+)
+def test_memory_size_respects_container_limits(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    groups: str,
+    limits: dict[str, str],
+    least: int | None,
+) -> None:
+    physical = host.os.sysconf("SC_PHYS_PAGES") * host.PAGE
+    for name, limit in limits.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(limit)
+    (tmp_path / "own").write_text(groups)
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    assert host.memory() == (least or physical)

@@ -1,0 +1,312 @@
+"""Tests that expired and deleted exact keys leave the nodes as quickly as clients write them."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.core.exact import gc
+from dynamo_ray.core.exact.cutoffs import Compactor
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.removal import Remover
+from dynamo_ray.core.messages.exact import Forget, Vote
+from dynamo_ray.core.settings import Limits, Settings, Times
+from dynamo_ray.server.node.server import NodeServer
+from tests.server.test_changing import balanced, join
+from tests.support.loopback import Loopback, run, until
+
+RETENTION_S = 2
+SETTINGS = Settings(partitions=8)
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def short_retention(monkeypatch):
+    monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000 * RETENTION_S)
+
+
+def new_keys(count, value=b"value"):
+    return {b"key:%d" % next(NUMBERS): value for _ in range(count)}
+
+
+def registers(node):
+    return node.status()["exact"]["keys"]
+
+
+def values(node):
+    acceptor = node.node.exact.acceptor
+    maps = enumerate(acceptor.registers.maps)
+    contents = [
+        acceptor.register(p, key).content for p, of in maps for key in of if key != META_KEY
+    ]
+    return sum(bool(content and content[0]) for content in contents)
+
+
+def traces(node):
+    """Count the entries that a node keeps for exact keys, in all its tables."""
+    owner = node.node.exact
+    tables = owner.acceptor.first_seen, owner.registers.changed, owner._remover._running
+    return registers(node) + owner.tracked_keys + sum(map(len, tables))
+
+
+async def emptied(cluster, within_s):
+    await until(lambda: not any(map(traces, cluster.nodes.values())), within_s)
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The number of keys in the nodes' messages to each other, by step of the protocol."""
+    counts, send = Counter(), NodeServer._send
+
+    def counting(server, node, message, epoch):
+        if isinstance(message, Vote):
+            is_accept = message.contents[0] is not None
+            step = "accept" if is_accept else "prepare" if message.ballots[0] else "read"
+            counts[step] += len(message.keys)
+        elif isinstance(message, Forget):
+            counts["forget"] += len(message.keys)
+        counts["messages"] += isinstance(message, Vote | Forget)
+        send(server, node, message, epoch)
+
+    monkeypatch.setattr(NodeServer, "_send", counting)
+    return counts
+
+
+def test_registers_level_off_under_constant_writes(tmp_path: Path, monkeypatch) -> None:
+    """Steps of the minimum size are far too small here, as they are on a busy node."""
+    monkeypatch.setattr(gc, "REMOVALS_PER_STEP", 1)
+    monkeypatch.setattr(gc, "CHECKS_PER_STEP", 1)
+    monkeypatch.setattr(gc, "PAUSE_MS", 1000)
+    per_s, lasting = 500, 500
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put_many(new_keys(lasting // 2))
+            await exact.put_many(new_keys(lasting // 2), ttl_s=86_400)
+            for _ in range(10 * 4 * RETENTION_S):
+                await exact.put_many(new_keys(per_s // 10), ttl_s=0.5)
+                await asyncio.sleep(0.1)
+                most = max(map(registers, cluster.nodes.values()))
+                assert most <= lasting + per_s * (RETENTION_S + 1)
+            monkeypatch.setattr(gc, "REMOVALS_PER_STEP", 128)
+            monkeypatch.setattr(gc, "CHECKS_PER_STEP", 1024)
+            await until(lambda: {*map(registers, cluster.nodes.values())} == {lasting}, 20)
+            assert {*map(values, cluster.nodes.values())} == {lasting}
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    "ttl_s, max_prepared, steps",
+    [
+        (0.5, 4096, ["accept", "read", "forget"]),
+        (0.5, 0, ["prepare", "accept", "read", "forget"]),
+        (RETENTION_S + 1, 0, ["prepare", "accept", "forget"]),
+    ],
+)
+def test_removal_takes_few_rounds_and_batches_them(
+    tmp_path: Path, monkeypatch, sent, ttl_s, max_prepared, steps
+) -> None:
+    monkeypatch.setattr("dynamo_ray.core.exact.proposer.MAX_PREPARED", max_prepared)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            await (await cluster.connect()).exact.put_many(new_keys(1000), ttl_s=ttl_s)
+            sent.clear()
+            await emptied(cluster, 2 * RETENTION_S)
+            assert sent.pop("messages") < 150
+            assert sent == dict.fromkeys(steps, 2 * 1000)
+
+    run(story())
+
+
+def test_deleted_keys_leave_at_once_when_their_time_has_come(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact, keys = (await cluster.connect()).exact, new_keys(2000)
+            await exact.put_many(keys, ttl_s=86_400)
+            await exact.delete_many(keys)
+            await asyncio.sleep(RETENTION_S - 0.2)
+            assert {*map(registers, cluster.nodes.values())} == {len(keys)}
+            await emptied(cluster, 1)
+
+    run(story())
+
+
+def test_backlog_is_not_piled_up_in_front_of_clients(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            await (await cluster.connect()).exact.delete_many(new_keys(1000))
+            first, _, last = cluster.owners_of(b"any")
+            await asyncio.sleep(RETENTION_S - 0.1)
+            cluster.hang(last)  # as if it were busy
+            await asyncio.sleep(0.45)
+            assert len(cluster.nodes[first].node.exact._remover._running) == gc.REMOVALS_PER_STEP
+            cluster.wake(last)
+            await emptied(cluster, 1)
+
+    run(story())
+
+
+def test_renewed_key_has_one_entry_in_the_index(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            for _ in range(10):
+                await exact.put("lease", b"mine", ttl_s=1)
+                await asyncio.sleep(0.6)
+                assert [node.node.exact.tracked_keys for node in cluster.nodes.values()] == [1] * 3
+                assert (await exact.get("lease")).found
+
+    run(story())
+
+
+def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact, deleted = (await cluster.connect()).exact, new_keys(1500)
+            await exact.put_many(new_keys(1500), ttl_s=1)
+            await exact.delete_many(deleted)
+            await cluster.kill_all()
+            await cluster.start_all()
+            assert {*map(registers, cluster.nodes.values())} == {3000}
+            await emptied(cluster, RETENTION_S + 1)
+
+    run(story())
+
+
+def test_moved_keys_leave_the_giver_and_expire_at_the_receiver(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put_many(new_keys(500), ttl_s=20)
+            for name in ("n4", "n5", "n6"):
+                await join(cluster, name)
+            for name in ("n1", "n2", "n3"):
+                cluster.nodes[name].weigh(0.0)
+            await asyncio.sleep(1)
+            await balanced(cluster)
+            await asyncio.sleep(0.2)
+            assert [traces(cluster.nodes[name]) for name in ("n1", "n2", "n3")] == [0] * 3
+            assert [values(cluster.nodes[name]) for name in ("n4", "n5", "n6")] == [500] * 3
+            await emptied(cluster, 22)
+
+    run(story())
+
+
+def test_values_and_tombstones_go_while_an_owner_is_down(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put_many(new_keys(500), ttl_s=1)
+            await cluster.kill_node("n1")
+            await asyncio.sleep(RETENTION_S + 2)
+            await exact.put_many(new_keys(500), ttl_s=0.5)
+            await asyncio.sleep(1.2)
+            assert [*map(values, cluster.nodes.values())] == [0, 0]
+            await emptied(cluster, 4 * RETENTION_S)
+            await cluster.start_node("n1", first_start=False)
+            await emptied(cluster, 4 * RETENTION_S)
+
+    run(story())
+
+
+def test_owner_that_missed_a_renewal_catches_up_and_removes_nothing(tmp_path: Path, sent) -> None:
+    """The new values are so large that the other owners cannot send them in one reply."""
+    limits = Limits(value_bytes=2**14, sibling_bytes=2**14, batch_bytes=2**16, frame_bytes=2**20)
+
+    async def story() -> None:
+        async with Loopback(tmp_path, 3, settings=Settings(partitions=1, limits=limits)) as cluster:
+            exact, keys = (await cluster.connect()).exact, new_keys(100)
+            first = cluster.owners_of(b"any")[0]
+            await exact.put_many(keys, ttl_s=1)
+            await cluster.kill_node(first)
+            for key in keys:
+                await exact.put(key, b"x" * limits.value_bytes)
+            stale = await cluster.start_node(first, first_start=False)
+            await asyncio.sleep(3)
+            assert traces(stale) == values(stale) == len(keys)
+            sent.clear()
+            await asyncio.sleep(3)
+            assert not sent
+
+    run(story())
+
+
+def test_removal_that_keeps_failing_is_tried_less_and_less(
+    tmp_path: Path, monkeypatch, sent
+) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            await (await cluster.connect()).exact.delete("key")
+            acceptor = cluster.nodes[cluster.owners_of(b"key")[2]].node.exact.acceptor
+            with monkeypatch.context() as patch:
+                patch.setattr(acceptor, "votes_for", lambda partition: False)
+                patch.setattr(Compactor, "may_begin", lambda *_: False)
+                await asyncio.sleep(5 * RETENTION_S)
+                sent.clear()
+                await asyncio.sleep(5 * RETENTION_S)
+                assert 0 < sent["messages"] <= 2 * 2 * 5  # two owners ask two others
+            await emptied(cluster, 2 * RETENTION_S)
+
+    run(story())
+
+
+def test_register_with_only_a_promise_is_removed_and_the_promise_kept(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            await (await cluster.connect()).exact.get("key")
+            node = cluster.nodes["n1"]
+            acceptor = node.node.exact.acceptor
+            lines = acceptor.memory(0).lines
+            ballot = node.node.exact._proposer.next_ballot(lines)
+            prepare = Vote([b"key"], [0], [lines], [ballot], [None], [b""], [b""])
+            node.perform(node.node.exact.on_request(None, prepare, 0, 0)[:1])
+            await asyncio.sleep(RETENTION_S - 0.2)
+            assert registers(node) == 1
+            await emptied(cluster, 1)
+            assert acceptor.register(0, b"key").promised == ballot
+
+    run(story())
+
+
+def test_disk_space_of_removed_keys_is_freed_without_further_writes(tmp_path: Path) -> None:
+    def on_disk() -> int:
+        return sum(one.stat().st_size for one in tmp_path.glob("n1/exact/**/*") if one.is_file())
+
+    async def story() -> None:
+        settings = Settings(partitions=8, times=Times(snapshot_s=10))
+        async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
+            await (await cluster.connect()).exact.put_many(new_keys(1000, bytes(1000)), ttl_s=1)
+            assert on_disk() > 1_000_000
+            await asyncio.sleep(25)
+            assert on_disk() < 50_000
+
+    run(story())
+
+
+def test_listing_omits_expired_values_before_they_are_removed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(Remover, "remove", lambda *_: [])
+
+    async def story() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
+            exact = (await cluster.connect()).exact
+            await exact.put_many(new_keys(2500), ttl_s=1)
+            await exact.put("lasting", b"v", ttl_s=100)
+            assert len([key async for key in exact.keys("")]) == 2501
+            await asyncio.sleep(1.05)
+            assert [key async for key in exact.keys("")] == [b"lasting"]
+            for name in ("n1", "n2"):  # these time the leases from zero again
+                await cluster.kill_node(name)
+                await cluster.start_node(name, first_start=False)
+            await cluster.kill_node("n2")
+            await cluster.settled()
+            assert [key async for key in exact.keys("")] == [b"lasting"]
+            assert values(cluster.nodes["n3"]) == 2501
+
+    run(story())

@@ -1,0 +1,101 @@
+"""Tests that deleted and expired keys are removed from memory and disk once all nodes are up."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.core.versions.version import Kind, decode
+from dynamo_ray.server.node.server import NodeServer
+from tests.support.loopback import Loopback, run, until
+
+# A copy that is still missing after `linger_s` gets no hint, so anti-entropy must run often.
+# Reaping stops while a node is suspected, so `suspect_s` is long enough for a busy machine.
+TIMES = Times(
+    timeout_s=1.0,
+    timeout_max_s=1.0,
+    linger_s=0.3,
+    suspect_s=2.0,
+    tick_s=0.02,
+    purge_s=0.2,
+    grace_s=0.2,
+    repair_s=2.0,
+)
+SETTINGS = Settings(partitions=4, times=TIMES)
+KEYS = [f"key:{i}" for i in range(60)]
+
+
+def held(cluster: Loopback, key: str) -> list[bytes]:
+    """Return the key's state from each node that has one."""
+    of = (found for node in cluster.nodes.values() for found in node.node.replica.maps)
+    return [found[key.encode()] for found in of if key.encode() in found]
+
+
+def what_is_left(cluster: Loopback) -> str:
+    """Describe each node's remaining keys, hints, doubts and reaper, for a failure message."""
+    lines = []
+    for name, server in cluster.nodes.items():
+        replica, reaper = server.node.replica, server.node.reaper
+        left = sorted(key for found in replica.maps for key in found)
+        doubts, suspects = sorted(replica.doubted), len(server.detector.suspected)
+        asking = reaper._request is not None, reaper.is_busy, len(reaper._candidates)
+        lines.append(f"{name}: {left} hints {len(replica.hints)} {doubts=} {suspects=} {asking=}")
+    return "\n".join(lines)
+
+
+def is_logged(server: NodeServer) -> bool:
+    return server.storage.appended == server.node.replica.queue.last
+
+
+def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, settings=SETTINGS) as cluster:
+            client = await cluster.connect()
+            await client.put_many(dict.fromkeys(KEYS, b"x" * 100))
+            await client.put("expiring", b"x" * 100, ttl_s=0.3)
+            await client.put("stays", b"x", w=3)
+            await client.delete_many(KEYS)
+            try:
+                await until(lambda: not any(held(cluster, key) for key in [*KEYS, "expiring"]), 60)
+            except TimeoutError:
+                pytest.fail(what_is_left(cluster))
+            assert held(cluster, "stays")
+            # Writing the reaped key again starts a new life (rule new-lives).
+            await client.put(KEYS[0], b"again", w=3)
+            assert (await client.get(KEYS[0], r=3, strict=True)).value == b"again"
+            # Wait for the logs to catch up with the maps, or the kill could roll back a removal.
+            await until(lambda: all(map(is_logged, cluster.nodes.values())))
+            await cluster.kill_all()
+            for name in ("n1", "n2", "n3", "n4", "n5"):
+                await cluster.start_node(name, first_start=False)
+            assert not any(held(cluster, key) for key in [*KEYS[1:], "expiring"])
+            assert all(len(held(cluster, key)) == 3 for key in ("stays", KEYS[0]))
+
+    run(story(), 80)
+
+
+def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, settings=SETTINGS) as cluster:
+            client = await cluster.connect()
+            await client.put_many(dict.fromkeys(KEYS, b"x"))
+            await cluster.kill_node("n5")
+            await client.delete_many(KEYS)
+            await client.put("expiring", b"x" * 100, ttl_s=0.1)
+
+            def is_purged() -> bool:
+                kinds = [decode(state).versions[0].kind for state in held(cluster, "expiring")]
+                return bool(kinds) and set(kinds) == {Kind.PURGED}
+
+            await until(is_purged, 10)
+            await asyncio.sleep(
+                2 * (TIMES.message_s + 0.2)
+            )  # twice the time that reaping takes when all nodes are up
+            assert all(held(cluster, key) for key in KEYS)
+            await cluster.start_node("n5", first_start=False)
+            await until(lambda: not any(held(cluster, key) for key in KEYS), 20)
+
+    run(story(), 40)

@@ -1,0 +1,159 @@
+"""Tests of virtual time, simulated processes, and the connections between them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from dynamo_ray.sim.virtual.computers import Computer, FolderHandle
+from dynamo_ray.sim.virtual.network import Network, Weather
+from dynamo_ray.sim.virtual.world import Process, World
+
+STEADY = Weather(delay_us=1000, tail_us=0, kept_by_cut=1.0, split_share=0.0)
+
+
+class Receiver(asyncio.Protocol):
+    """A protocol that records the data it receives and how its connection ended."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.received: list[tuple[int, bytes]] = []
+        self.ends: list[Exception | None] = []
+
+    def data_received(self, data: bytes) -> None:
+        self.received.append((round(self.world.now * 1000), data))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.ends.append(exc)
+
+
+class Pair:
+    """Two simulated processes on different hosts, with a connection between them."""
+
+    def __init__(self) -> None:
+        self.world = World(1)
+        self.network = Network(self.world, STEADY)
+        self.one, self.other = self.process("one"), self.process("other")
+        self.receiver, self.sender = Receiver(self.world), Receiver(self.world)
+        self.world.call(self.other, self.other.create_server(lambda: self.receiver, "other", 7))
+        self.stream: Any = self.world.call(self.one, self.network.connect(self.one, "other", 7))
+        self.stream.attach(self.sender)
+        self.began_ms = round(self.world.now * 1000)
+
+    def process(self, name: str) -> Process:
+        return self.network.join(self.world.process(name, name))
+
+
+@pytest.fixture
+def pair() -> Pair:
+    return Pair()
+
+
+def test_simultaneous_events_run_in_the_order_they_were_scheduled() -> None:
+    world, events = World(1), list[int]()
+    for number in range(5):
+        world.after(1.0, None, events.append, number)
+    world.run(1.0)
+    assert events == [0, 1, 2, 3, 4]
+
+
+def test_a_killed_process_does_nothing_more() -> None:
+    """No timer fires, and no `finally` block runs, as after SIGKILL."""
+    world, events = World(1), list[str]()
+    process = world.process("n1", "n1")
+
+    async def work() -> None:
+        try:
+            await asyncio.sleep(1)
+        finally:
+            events.append("cleaned up")
+
+    world.start(process, work())
+    world.after(0.5, process, events.append, "a timer")
+    world.run(0.1)
+    process.kill()
+    world.run(2)
+    assert events == []
+
+
+def test_a_paused_process_handles_everything_late_and_in_order() -> None:
+    world, events = World(1), list[int]()
+    process = world.process("n1", "n1")
+    for number in range(3):
+        world.after(0.1 * number, process, events.append, number)
+    process.pause()
+    world.run(1)
+    assert events == []
+    process.resume()
+    world.run(1)
+    assert events == [0, 1, 2]
+
+
+def test_a_thread_runs_beside_the_event_loop() -> None:
+    world = World(1)
+    process, events = world.process("n1", "n1"), list[str]()
+
+    def in_thread() -> str:
+        events.append("begun")
+        world.threads.sleep(0.5)
+        events.append("ended")
+        return "result"
+
+    async def work() -> str:
+        asyncio.get_running_loop().call_later(0.2, events.append, "meanwhile")
+        return await asyncio.to_thread(in_thread)
+
+    assert world.call(process, work()) == "result"
+    assert events == ["begun", "meanwhile", "ended"]
+
+
+def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> None:
+    pair.network.cut("one", "other")
+    pair.stream.write(b"late")
+    pair.world.run(1.0)
+    assert pair.receiver.received == []
+    pair.network.heal("one", "other")
+    pair.world.run(1.0)
+    assert pair.receiver.received == [(pair.began_ms + 1001, b"late")]
+
+
+def test_a_cut_may_break_the_connection(pair: Pair) -> None:
+    pair.network.weather = Weather(kept_by_cut=0.0)
+    pair.network.cut("one", "other")
+    pair.stream.write(b"lost")
+    pair.network.heal("one", "other")
+    pair.world.run(1.0)
+    assert pair.receiver.received == []
+    assert [type(end) for end in (*pair.receiver.ends, *pair.sender.ends)] == [
+        ConnectionResetError,
+        ConnectionResetError,
+    ]
+
+
+def test_killed_process_resets_its_connections_and_closes_its_port(pair: Pair) -> None:
+    pair.other.kill()
+    pair.world.run(1.0)
+    assert [type(end) for end in pair.sender.ends] == [ConnectionResetError]
+    with pytest.raises(ConnectionRefusedError):
+        pair.world.call(pair.one, pair.network.connect(pair.one, "other", 7))
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+def test_overlapping_appends_to_one_file_are_reported(is_concurrent: bool) -> None:
+    world = World(1)
+    process = world.process("node", "n1")
+    folder = FolderHandle(Computer(world, "n1"), process, "")
+    folder.write("log", [b""])
+
+    async def append_often() -> None:
+        appends = [asyncio.to_thread(folder.append, "log", bytes(1 << 20)) for _ in range(3)]
+        if is_concurrent:
+            await asyncio.gather(*appends)
+        else:
+            for append in appends:
+                await append
+
+    world.call(process, append_often())
+    assert bool(world.problems) == is_concurrent

@@ -1,0 +1,332 @@
+"""Tests that a simulated cluster follows its machines, and that each safeguard is needed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dynamo_ray.core.membership import following_checks as checks
+from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.following import Publish, _Round
+from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.sim.checkers.history import OK, Write
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.ray import REPLACE_AFTER_S
+from dynamo_ray.sim.workloads.clients import Worker
+from dynamo_ray.sim.workloads.following import FollowingRun, run_following
+
+PLAN = Plan(
+    follows=True,
+    nodes=4,
+    coordinators=3,
+    partitions=8,
+    keys=6,
+    odd_quorums=0.0,
+    styles=("mixed",) * 6,
+    exact_clients=1,
+    exact_keys=3,
+    operations=20,
+    think_us=400_000,
+    heartbeat_s=0.2,
+    tick_s=0.2,
+)
+LONG_S = 3 * REPLACE_AFTER_S
+
+
+@contextmanager
+def started(seed: int = 1, **changes: Any) -> Iterator[FollowingRun]:
+    with FollowingRun(seed, replace(PLAN, **changes), ()) as run:
+        run.begin()
+        run.world.run(0.5)
+        yield run
+
+
+def replaced(run: FollowingRun) -> list[str]:
+    return [run.cluster.directory[node].name for node, heir in run.ray.ends.items() if heir]
+
+
+def follow_under_load(run: FollowingRun) -> None:
+    """Check that every key gets its copies while machines are away, then run the checkers."""
+    run.work()
+    assert run.cluster.run(30, run.has_followed), run.ray.journal
+    assert not any(crowding(placed(run.cluster.charter, run.cluster.view()).ring))
+    written = {one.key for one in run.history.writes if one.outcome == "ok"}
+    assert written
+    for key in written:
+        owners = [run.cluster.node(name) for name in run.cluster.owners(key)]
+        assert all(key in one.replica.maps[partition_of(key, PLAN.partitions)] for one in owners)
+    run.calm()
+    result = run.result()
+    assert result.ok, result.report()
+
+
+@pytest.mark.timeout(0)
+def test_every_seed_follows_its_machines(seeds):
+    results = [run_following(seed) for seed in range(max(1, len(seeds) // 100))]
+    assert [result.report() for result in results if not result.ok] == []
+
+
+def test_new_machines_get_their_share():
+    with started(nodes=3, operations=5) as run:
+        run.ray.add("")
+        run.ray.add("")
+        follow_under_load(run)
+        assert all(node.replica.owned for node in run.cluster.nodes[3:])
+
+
+def test_new_machine_gets_slots_while_a_disk_is_full():
+    with started(nodes=3, operations=10) as run:
+        full = run.cluster.node("n1")
+        full.computer.disk.room, full.was_full = 0, True
+        run.work()
+        assert not full.replica.lives.begun
+        run.ray.add("")
+        run.world.run(5)
+        assert run.cluster.node("n4").replica.owned and not full.placement.under_way
+        full.fill(False)
+        assert run.cluster.run(30, run.has_followed)
+        run.calm()
+        assert run.result().ok
+
+
+def test_machine_is_drained_while_a_new_one_gets_its_share():
+    with started(nodes=5, operations=10) as run:
+        heal = []
+
+        def stall_moves_and_drain() -> None:
+            if not run.cluster.node("n1").placement.under_way:
+                return run.after(0.001, stall_moves_and_drain)
+            heal.append(run.ray.split(["m6"], from_head=False))
+            run.ray.draining.add("m4")
+            return run.after(1.5, heal[0])
+
+        run.ray.add("")
+        run.after(0, stall_moves_and_drain)
+        follow_under_load(run)
+        assert heal and run.ray.ends == {run.cluster.node("n4").id: b""}
+
+
+def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
+    with started(nodes=3, zones=3) as run:
+        run.after(1, lambda: run.ray.power_off("m3"))
+        run.after(2, lambda: run.ray.add("z2"))
+        follow_under_load(run)
+        assert run.ray.ends == {run.cluster.node("n3").id: run.cluster.node("n4").id}
+
+
+def test_leaders_machine_is_cut_off_replaced_without_a_spare_and_returns():
+    with started() as run:
+        assert run.ray.journal.leader == "c1"
+        run.after(1, lambda: run.ray.split(["m1"]))
+        follow_under_load(run)
+        assert replaced(run) == ["n1"]
+
+
+def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> None:
+    worker = Worker(run.cluster, f"writer{number}")
+    one = Write(number, worker.name, key, value, None, bytes([number]) * 16, 0, 3, False, 0)
+    worker.start(worker.put([one]))
+    assert run.cluster.run(5, lambda: one.outcome == OK)
+
+
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_replaced_node_returns_with_a_hint_for_a_collected_key(is_noticed, monkeypatch):
+    with started(grace_s=0.05, purge_s=0.05, timeout_ms=300, timeout_max_s=0.3) as run:
+        cluster, old = run.cluster, run.cluster.node("n4")
+        key = next(one for one in map(b"%d".__mod__, range(99)) if "n4" not in cluster.owners(one))
+        run.ray.power_off("m3")
+        write(run, 1, key, b"old")
+        heal = run.ray.split(["m4"])
+        run.ray.power_on("m3")
+        run.ray.add("")
+        assert cluster.run(30, run.has_followed) and replaced(run) == ["n4"]
+        write(run, 2, key, None)
+
+        def holders() -> list[str]:
+            return [node.name for node in cluster.nodes if key in node.kept]
+
+        assert cluster.run(30, lambda: holders() == ["n4"]) and old.replica.hints.of(key)
+        if not is_noticed:  # as if the process had been suspended until it has reconnected
+            monkeypatch.setattr(old.last, "_unreachable", frozenset)
+            old.node.contact.interrupted.clear()
+        heal()
+        assert cluster.run(30, lambda: not old.up)
+        assert holders() == ["n4"] and not run.lost_writes()
+
+
+def test_draining_machine_is_emptied_and_not_replaced():
+    with started(operations=10) as run:
+        run.after(1, lambda: run.ray.draining.add("m4"))
+        follow_under_load(run)
+        assert run.ray.ends == {run.cluster.node("n4").id: b""}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_leaders_that_stall_halfway_replace_a_node_once(seed):
+    with started(seed) as run:
+        run.ray.stall_share = 0.5
+        run.ray.split(["m4"])
+        run.after(20, lambda: setattr(run.ray, "stall_share", 0.0))
+        follow_under_load(run)
+        assert replaced(run) == ["n4"]
+
+
+@pytest.mark.parametrize(
+    ("then", "seed"),
+    [
+        ("stays", 0),
+        *(
+            pytest.param(then, seed, marks=pytest.mark.slow)
+            for then in ("late publish", "lost again")
+            for seed in range(6)
+        ),
+    ],
+)
+def test_node_returns_between_the_decision_and_its_publication(then, seed, monkeypatch):
+    with started(seed) as run:
+        ray, old, perform = run.ray, run.cluster.node("n4"), run.ray._perform
+        unsent: list[Any] = []
+
+        def hold_back(*call: Any) -> None:
+            if isinstance(call[1], Publish) and call[1].view.ends and not old.up:
+                unsent.append(call)
+                ray.power_on("m4")
+                return
+            perform(*call)
+            if isinstance(call[1], Publish):
+                assert not ray.ends
+                monkeypatch.undo()
+                if then == "late publish":
+                    run.world.after(0.004 * 3**seed, None, perform, *unsent[0])
+                elif then == "lost again":
+                    run.world.after(0.004 * 3**seed, None, ray.power_off, "m4")
+
+        monkeypatch.setattr(ray, "_perform", hold_back)
+        run.after(1, lambda: ray.power_off("m4"))
+        follow_under_load(run)
+        assert unsent and replaced(run) == ["n4"]
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in range(1, 6))]
+)
+def test_machine_is_drained_while_a_decided_replacement_is_held_back(seed, monkeypatch):
+    with started(seed, nodes=5) as run:
+        drained = run.cluster.node("n4")
+        left = len(drained.replica.owned) // 2 * (seed % 2)  # odd seeds publish between moves
+
+        def hold_back(*_: Any) -> str:
+            run.ray.draining.add("m4")
+            return "it is held" * (len(drained.replica.owned) > left)
+
+        monkeypatch.setattr(_Round, "_prepare_replacement", hold_back)
+        run.ray.power_off("m5")
+        follow_under_load(run)
+        assert replaced(run) == ["n5"] and run.ray.ends[drained.id] == b""
+
+
+# ---- guards: situations in which one safeguard alone prevents a replacement
+
+
+def off(*machines: str, new: str | None = None) -> Callable[[FollowingRun], None]:
+    def act(run: FollowingRun) -> None:
+        for machine in machines:
+            run.ray.power_off(machine)
+        if new is not None:
+            run.ray.add(new)
+
+    return act
+
+
+def hidden_from_nodes(run: FollowingRun) -> None:
+    run.ray.split(["m4"], from_head=False)
+
+
+def hidden_from_ray_and_coordinators(run: FollowingRun) -> None:
+    run.ray.off.add("m4")
+    answering = run.ray._answering
+    run.ray._answering = lambda host: [n for n in answering(host) if n.name != "n4"]  # type: ignore[method-assign]
+
+
+def reboot_after_a_long_crash(run: FollowingRun) -> None:
+    run.cluster.node("n4").stop()
+    run.world.run(1.5 * REPLACE_AFTER_S)
+    run.ray.power_off("m4")
+    run.after(0.8 * REPLACE_AFTER_S, lambda: run.ray.power_on("m4"))
+
+
+def owners_off(*slots: int) -> Callable[[FollowingRun], None]:
+    def act(run: FollowingRun) -> None:
+        for slot in slots:
+            owner = run.cluster.directory[run.cluster.charter.ring().slots[slot]]
+            run.ray.power_off(owner.member.machine)
+
+    return act
+
+
+def is_down(seen: checks.Observation, node: Any) -> bool:
+    return seen.state(node) == "down"
+
+
+GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[FollowingRun], None], str]] = {
+    "is_gone": (checks.Observation, {}, hidden_from_nodes, ""),
+    "_too_early": (_Round, {}, reboot_after_a_long_crash, ""),
+    "owners_hear_it": (checks, {}, hidden_from_ray_and_coordinators, "have not missed it"),
+    "zone_is_missing": (checks, {"zones": 4}, off("m4"), "all of zone z3 is missing"),
+    "many_are_missing": (checks, {"nodes": 6, "partitions": 2, "w": 3}, owners_off(0, 3), "2 of 6"),
+    "only_copy": (checks, {"n": 1, "r": 1, "w": 1}, off("m4"), "only copy"),
+    "owners_lack_data": (checks, {"nodes": 8, "w": 3}, owners_off(0, 1), "other owners are not up"),
+    "no_place": (checks, {"nodes": 3}, off("m3"), "start another machine"),
+    "mixed_releases": (checks, {"release": LATEST - 1}, off("m4"), "different releases"),
+}
+
+
+@pytest.mark.parametrize("is_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("guard", GUARDS)
+def test_node_is_wrongly_replaced_only_without_the_guard(guard, is_removed, monkeypatch):
+    owner, changes, fault, reason = GUARDS[guard]
+    if is_removed:
+        monkeypatch.setattr(owner, guard, is_down if guard == "is_gone" else lambda *_: "")
+        monkeypatch.setattr("dynamo_ray.sim.ray.Follower.needs_statuses", lambda *_: True)
+    with started(**changes) as run:
+        fault(run)
+        assert run.cluster.run(LONG_S, lambda: bool(replaced(run))) == is_removed, run.ray.journal
+        assert is_removed or reason in " ".join(run.ray.journal.waiting)
+
+
+@pytest.mark.slow
+def test_replacing_two_owners_of_a_partition_blocks_its_exact_keys(monkeypatch):
+    monkeypatch.setattr(checks, "owners_lack_data", lambda *_: "")
+    monkeypatch.setattr(checks, "owners_lack_votes", lambda *_: "")
+    monkeypatch.setattr(
+        _Round, "_other_change", lambda self, _: "busy" if self.journal.ending else ""
+    )
+    monkeypatch.setattr("dynamo_ray.sim.workloads.following.SETTLE_S", 5.0)
+    with started(nodes=8, w=3) as run:
+        run.after(1, lambda: owners_off(0, 1)(run))
+        run.work()
+        run.calm()
+        assert "exact keys are blocked" in run.result().report()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_writes_on_two_machines_that_are_cut_off_survive_only_with_the_guard(
+    is_removed, monkeypatch
+):
+    if is_removed:
+        monkeypatch.setattr(checks, "only_copy", lambda *_: "")
+    with started(nodes=9, partitions=3, strict_share=0.0, operations=40, exact_clients=0) as run:
+        ring, first = run.cluster.charter.ring(), run.cluster.node("n1").id
+        sharing = next(ring.owners(one) for one in range(3) if first in ring.owners(one))
+        other = next(one.machine for one in ring.members[::-1] if one.node not in sharing)
+        run.ray.split(["m1", other])
+        run.work()
+        assert bool(run.lost_writes()) == is_removed

@@ -1,0 +1,52 @@
+"""Fixtures of the chaos drills. Their results are printed as the table for docs/faults.md."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.system.chaos import table
+from tests.system.chaos.clusters import Hurt, hurt
+from tests.system.chaos.drills import Drilled
+
+DRILLED = pytest.StashKey[list[Drilled]]()
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("chaos")
+
+
+@pytest.fixture(scope="module")
+def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Hurt]:
+    """Five nodes and two coordinators on a new Ray cluster, with the module's `RAYLETS` raylets."""
+    raylets = getattr(request.module, "RAYLETS", 1)
+    with hurt(folder, "chaos", second_raylet=raylets == 2) as started:
+        yield started
+
+
+@pytest.fixture
+def keep(pytestconfig: pytest.Config) -> Callable[[Drilled], Drilled]:
+    """A function that adds a drill's result to the final table. Call it before asserting."""
+
+    def kept(drilled: Drilled) -> Drilled:
+        pytestconfig.stash.setdefault(DRILLED, []).append(drilled)
+        return drilled
+
+    return kept
+
+
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
+    drilled = config.stash.get(DRILLED, [])
+    if not drilled:
+        return
+    terminalreporter.section("drills")
+    terminalreporter.write_line(table.markdown(drilled))
+    if path := config.getoption("chaos_json"):
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        Path(path).write_text(json.dumps([one.to_dict() for one in drilled], indent=1))

@@ -1,0 +1,232 @@
+"""Chaos drills that kill, suspend, reset and cut off real members under load.
+
+The assertions are mostly about counts. Time limits are generous multiples of the time to suspect an
+unresponsive node. `make chaos` runs all drills, and `make test` those not marked slow.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.system.chaos.clusters import Hurt, wait
+from tests.system.chaos.drills import Drilled, Outside, drill
+from tests.system.chaos.sockets import cut, hindrance, reset_all
+
+pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(240)]
+slow = pytest.mark.slow
+
+KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
+NODES = [f"n{i}" for i in range(1, 6)]
+COORDINATORS = ["c1", "c2"]
+# Three times the failure detection time, to allow for a busy machine, plus the request itself.
+GAP_S = 3 * 0.6 + 1.0
+# A request may use up its whole timeout before the client retries.
+LONGEST_S = 2.0 + GAP_S
+WORKERS = 10
+# Clients look up a lost coordinator every half second, because its port may have changed.
+FOUND_AGAIN_S = 1.0
+Keep = Callable[[Drilled], Drilled]
+
+
+@pytest.fixture
+def whole(cluster: Hurt) -> Hurt:
+    wait(cluster.is_whole, what="a whole cluster")
+    return cluster
+
+
+def assert_nothing_failed(drilled: Drilled, gap_s: float = GAP_S) -> None:
+    """Assert that no sloppy request failed or stalled, and that all checkers passed."""
+    failed = drilled.puts_failed, drilled.puts_unknown, drilled.gets_failed
+    assert failed == (0, 0, 0), drilled.errors
+    assert drilled.longest_gap_s < gap_s
+    assert_sound(drilled)
+
+
+def assert_writes_went_on(drilled: Drilled) -> None:
+    """Assert that no put was refused, and that at most one per worker has an unknown outcome."""
+    assert drilled.puts_failed == 0, drilled.errors
+    assert drilled.puts_unknown <= WORKERS, drilled.errors
+    assert drilled.longest_gap_s < LONGEST_S
+    assert_sound(drilled)
+
+
+def assert_sound(drilled: Drilled) -> None:
+    """Assert that enough requests ran, the replicas converged and all checkers passed."""
+    assert drilled.puts > 50 and drilled.gets > 50
+    assert drilled.found == {}
+    assert drilled.exact > 100
+    assert drilled.lost == 0
+    assert drilled.settled_s is not None
+
+
+def killed(cluster: Hurt, fault: str, *names: str) -> Drilled:
+    """Run a drill that kills the named members at once and waits for Ray to restart them."""
+    pids: dict[str, int] = {}
+    return drill(
+        cluster,
+        fault,
+        lambda: pids.update(cluster.signal(KILL, *names)),
+        lambda: cluster.wait_until_back(pids),
+        lasts_s=1.0,
+        victims=names,
+    )
+
+
+def stopped(cluster: Hurt, fault: str, *names: str, lasts_s: float = 3.0) -> Drilled:
+    """Run a drill that suspends the named members for `lasts_s`; Ray must not restart them."""
+    before = cluster.pids()
+
+    def go_on() -> None:
+        for name in names:
+            os.kill(before[name], GO_ON)
+
+    stop = lambda: cluster.signal(STOP, *names)  # noqa: E731
+    drilled = drill(cluster, fault, stop, go_on, lasts_s=lasts_s, victims=names)
+    assert cluster.pids() == before
+    return drilled
+
+
+def test_killed_node_recovers_without_failed_requests(whole: Hurt, keep: Keep) -> None:
+    """A killed node restarts with its data, as a new incarnation."""
+    before = {node.name: node for node in whole.status().nodes}["n2"]
+    assert_nothing_failed(keep(killed(whole, "a node is killed", "n2")))
+    after = {node.name: node for node in whole.status().nodes}["n2"]
+    assert after.incarnation > before.incarnation
+    assert after.keys > 0 and after.recovery["records"] > 0
+
+
+@slow
+def test_killed_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    assert_nothing_failed(keep(killed(whole, "a coordinator is killed", "c1")))
+
+
+@slow
+def test_node_cut_off_from_network_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    """No request fails while all packets to and from a running node are silently dropped."""
+    drilled = keep(cut_off(whole, "a node is cut off for 5 s", "n5"))
+    assert_nothing_failed(drilled)
+    assert drilled.detected_s is not None
+
+
+@slow
+def test_load_without_fault_has_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    drilled = keep(drill(whole, "none"))
+    assert_nothing_failed(drilled)
+    assert drilled.strict_failed == 0
+
+
+@slow
+def test_paused_node_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    assert_nothing_failed(keep(stopped(whole, "a node is suspended for 3 s", "n3")))
+
+
+@slow
+def test_paused_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    assert_nothing_failed(keep(stopped(whole, "a coordinator is suspended for 3 s", "c2")))
+
+
+@slow
+def test_paused_node_and_coordinator_cause_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    fault = "a node and a coordinator are suspended for 3 s"
+    assert_nothing_failed(keep(stopped(whole, fault, "n4", "c1")), 2 * GAP_S)
+
+
+@slow
+def test_kill_of_both_coordinators_loses_no_write(whole: Hurt, keep: Keep) -> None:
+    """No write is lost, although clients have no coordinator until Ray restarts one."""
+    drilled = keep(killed(whole, "both coordinators are killed", *COORDINATORS))
+    assert_sound(drilled)
+
+
+@slow
+def test_writes_continue_while_two_of_three_owners_are_killed(whole: Hurt, keep: Keep) -> None:
+    assert_writes_went_on(keep(killed(whole, "two nodes are killed", "n1", "n2")))
+
+
+@slow
+def test_writes_continue_while_two_of_three_owners_are_paused(whole: Hurt, keep: Keep) -> None:
+    """Sloppy writes continue. Strict writes, and reads that need the paused owners, may fail."""
+    drilled = keep(stopped(whole, "two nodes are suspended for 4 s", "n3", "n4", lasts_s=4.0))
+    assert_writes_went_on(drilled)
+    assert drilled.strict_failed > 0
+
+
+@slow
+def test_reset_of_node_connections_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    pid, ports = whole.pids()["n4"], whole.ports()
+    _skip_without_socket_access(pid)
+    count: list[int] = []
+    reset = lambda: count.append(reset_all(pid, ports))  # noqa: E731
+    drilled = keep(drill(whole, "all connections of a node are reset", reset, lasts_s=2.0))
+    assert count[0] >= len(NODES) - 1
+    assert_nothing_failed(drilled)
+
+
+@slow
+def test_both_sides_of_network_partition_accept_writes(
+    whole: Hurt, keep: Keep, folder: Path
+) -> None:
+    """Both sides of a split accept writes, even to the same sets, and none of them is lost.
+
+    One side has two nodes and the other three. Each side has a coordinator and clients.
+    """
+    with Outside(whole, folder / "home", "address") as outside:
+        pids = whole.pids()
+        _skip_without_socket_access(pids["n1"])
+        here = [pids["n1"], pids["n2"], pids["c1"], outside.process.pid]
+        there = [pids["n3"], pids["n4"], pids["n5"], pids["c2"], os.getpid()]
+        drilled = keep(apart(whole, "split in two for 5 s", here, there, outside))
+    assert drilled.puts_failed + drilled.puts_unknown <= drilled.puts // 100
+    assert_sound(drilled)
+
+
+@slow
+def test_rolling_restart_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+    def roll() -> None:
+        for name in (*NODES, *COORDINATORS):
+            whole.wait_until_back(whole.signal(KILL, name))
+            wait(whole.is_whole, what=f"a whole cluster after {name}")
+            time.sleep(FOUND_AGAIN_S)
+
+    assert_nothing_failed(keep(drill(whole, "each member is killed, one by one", roll, lasts_s=0)))
+
+
+@slow
+def test_kill_of_all_members_loses_no_acknowledged_write(whole: Hurt, keep: Keep) -> None:
+    """Requests fail while all members are down, but every acknowledged write survives."""
+    drilled = keep(killed(whole, "all members are killed at once", *NODES, *COORDINATORS))
+    assert_sound(drilled)
+
+
+def cut_off(cluster: Hurt, fault: str, name: str) -> Drilled:
+    pids = cluster.pids()
+    _skip_without_socket_access(pids[name])
+    rest = [pid for other, pid in pids.items() if other != name]
+    return apart(cluster, fault, [pids[name]], [*rest, os.getpid()], victims=[name])
+
+
+def apart(
+    cluster: Hurt,
+    fault: str,
+    here: list[int],
+    there: list[int],
+    outside: Outside | None = None,
+    **options: Any,
+) -> Drilled:
+    """Run a drill that drops all packets between the processes `here` and `there` for 5 s."""
+    ports, cutting = cluster.ports(), ExitStack()
+    begin = lambda: cutting.enter_context(cut(here, there, ports))  # noqa: E731
+    return drill(cluster, fault, begin, cutting.close, 5.0, outside=outside, **options)
+
+
+def _skip_without_socket_access(pid: int) -> None:
+    if why := hindrance(pid):
+        pytest.skip(why)

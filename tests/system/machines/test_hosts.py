@@ -1,0 +1,26 @@
+"""Tests of the list of missing prerequisites for emulated hosts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+
+from tests.system.machines import hosts
+from tests.system.machines.hosts import NEEDED, SSH_NEEDED, missing
+
+
+def test_missing_programs_and_rights_are_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hosts.sys, "platform", "linux")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(shutil, "which", lambda program: None)
+    text = "; ".join(missing(NEEDED | SSH_NEEDED))
+    assert "root" in text and "sudo make cluster-test" in text
+    for package in (*NEEDED.values(), *SSH_NEEDED.values()):
+        assert f"(package {package})" in text
+
+
+def test_only_linux_is_listed_as_missing_on_other_systems(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hosts.sys, "platform", "darwin")
+    assert missing() == ["Linux, for namespaces"]

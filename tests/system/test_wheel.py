@@ -1,0 +1,93 @@
+"""Tests of the packaging: the build hook, the metadata, and the documented install commands."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import sys
+import tomllib
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class Hook:
+    """A stub of hatchling's build hook class, which is installed only during a build."""
+
+    def __init__(self) -> None:
+        self.root = str(ROOT)
+        self.app = SimpleNamespace(display_warning=lambda text: None)
+
+
+@pytest.fixture
+def hook(monkeypatch: pytest.MonkeyPatch) -> Any:
+    interface = "hatchling.builders.hooks.plugin.interface"
+    names = interface.split(".")
+    for depth in range(len(names)):
+        module = ModuleType(".".join(names[: depth + 1]))
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+    sys.modules[interface].BuildHookInterface = Hook  # type: ignore[attr-defined]
+    return runpy.run_path(str(ROOT / "dynamo_ray/native/build.py"))["CompiledModule"]()
+
+
+def build(hook: Any) -> dict[str, Any]:
+    """Run the hook as for a wheel, and return the build data."""
+    # Hatchling's defaults: it infers a tag only if a hook requests that.
+    data: dict[str, Any] = {"force_include": {}, "infer_tag": False, "pure_python": True}
+    try:
+        hook.initialize("standard", data)
+    finally:
+        hook.finalize("standard", data, "")
+    return data
+
+
+@pytest.mark.parametrize("has_lane", [True, False])
+def test_wheel_is_universal_only_without_native_module(
+    has_lane: bool, hook: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
+        if not has_lane:
+            raise FileNotFoundError("there is no compiler")
+        assert "-Werror" not in flags  # a newer compiler's warning must not cost a user the library
+        return Path(folder, "library")
+
+    monkeypatch.setitem(hook.initialize.__globals__, "compiled", compiled)
+    monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
+    data = build(hook)
+    (name,) = data["force_include"].values()
+    assert name.endswith(".txt") is not has_lane
+    assert data["infer_tag"] is has_lane and data["pure_python"] is not has_lane
+
+
+@pytest.mark.parametrize("wanted", ["1", "strict", "sanitize"])
+def test_required_build_does_not_fall_back_to_python(
+    wanted: str, hook: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
+        assert ({"-Wall", "-Wextra", "-Werror"} <= set(flags)) is (wanted != "1")
+        raise FileNotFoundError("there is no compiler")
+
+    monkeypatch.setitem(hook.initialize.__globals__, "compiled", compiled)
+    monkeypatch.setenv("DYNAMO_RAY_NATIVE", wanted)
+    with pytest.raises(FileNotFoundError, match="no compiler"):
+        build(hook)
+
+
+def test_package_is_described_by_the_readme() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    assert project["readme"] == "README.md"
+
+
+def test_nothing_tells_users_to_install_the_package_by_name() -> None:
+    """No index has the package, so its name would fail or install a stranger's code."""
+    by_name = re.compile(
+        r"""(pipx? install|uv add|uvx)[^`\n]* ['"]?dynamo[-_]ray(?![-/\w])|dynamo[-_]ray\[\w"""
+    )
+    folders = ("docs", "examples", "benchmarks", "dynamo_ray", "cli")
+    files = [*ROOT.iterdir(), *(path for name in folders for path in (ROOT / name).rglob("*"))]
+    texts = [path for path in files if path.suffix in (".md", ".py", ".yaml")]
+    assert not [path for path in texts if by_name.search(path.read_text("utf-8"))]

@@ -1,0 +1,115 @@
+"""Tests upgrading a real cluster from earlier releases to this one without a failed request."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import dynamo_ray
+from dynamo_ray import NodeStatus
+from dynamo_ray.cluster.lifecycle import status
+from dynamo_ray.core.membership.levels import LATEST
+from dynamo_ray.core.release import VERSION
+from tests.system.upgrade.releases import COMMITS, NEW, OLD, Installed, Working
+
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def installed(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Installed]:
+    """A running cluster of release 0.1.0, or of the release that is given as a parameter."""
+    found = Installed(tmp_path, COMMITS[getattr(request, "param", "0.1.0")])
+    folder = str(tmp_path / "data")
+    found.dr("start", "carts", "--nodes", "4", "--partitions", "16", "--data-dir", folder)
+    try:
+        yield found
+    finally:
+        found.install(NEW)
+        found.dr("stop", "carts", "--yes")
+
+
+def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: Installed) -> None:
+    """One node is upgraded and rolled back first, and then the whole cluster is upgraded."""
+    with ExitStack() as stack:
+        clients = [Working(installed, release, release) for release in (OLD, NEW)]
+        for client in clients:
+            stack.callback(client.kill)
+        for release, version in ((NEW, VERSION), (OLD, "")):
+            installed.install(release)
+            restarted = started_again(installed, "n1", version)
+        assert not restarted.doubted and not restarted.recovery["notes"]
+        installed.install(NEW)
+        output = installed.dr("upgrade", "--yes")
+        results = [client.end() for client in clients]
+    assert [one["failed"] for one in results] == [[], []]
+    assert all(one["requests"] > 500 for one in results)
+    known = seen(installed)
+    assert [one.version for one in known.nodes] == [VERSION] * 4, output
+    assert [one["version"] for one in known.coordinators] == [VERSION] * 2, output
+    assert all(set(json.loads(path.read_text())) >= {"level"} for path in identities(installed))
+    addresses = [one["address"] for one in known.coordinators]
+    with dynamo_ray.connect(address=addresses, token=installed.place()[1]) as client:
+        for one in results:
+            for key, number in one["last"].items():
+                assert b"%d" % number in client.get(key).values
+        client.exact.put("begins now", b"1")
+    installed.dr("verify")
+    assert "already" in installed.dr("upgrade")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("installed", "level"), [("0.6.0, level 5", 5), ("0.6.0, level 8", 8)], indirect=["installed"]
+)
+def test_both_builds_of_one_number_are_told_apart_and_upgraded(
+    installed: Installed, level: int
+) -> None:
+    with ExitStack() as stack:
+        clients = [Working(installed, release, release) for release in (OLD, NEW)]
+        for client in clients:
+            stack.callback(client.kill)
+        installed.install(NEW)
+        output = installed.dr("upgrade", "--yes", "--json")
+        results = [client.end() for client in clients]
+    assert [one["failed"] for one in results] == [[], []]
+    members = json.loads(output[output.index("{") :])["members"]
+    found = {(one["runs"], one["level"], one["installed_level"]) for one in members}
+    assert found == {("0.6.0", level, LATEST)}
+    assert "already" in installed.dr("upgrade")
+    addresses = [one["address"] for one in seen(installed).coordinators]
+    with dynamo_ray.connect(address=addresses, token=installed.place()[1]) as client:
+        client.exact.put("key", b"value")
+        client.exact.renew("key", ttl_s=60)  # needs level 8
+    installed.dr("verify")
+
+
+def started_again(installed: Installed, name: str, version: str) -> NodeStatus:
+    """Kill a node, and return its status once it has restarted with the installed release."""
+    before = next(one for one in seen(installed).nodes if one.name == name)
+    os.kill(before.pid, signal.SIGKILL)
+    deadline = time.monotonic() + 90
+    while time.monotonic() < deadline:
+        for one in seen(installed).nodes:
+            if one.name == name and one.state == "up" and one.pid != before.pid:
+                assert one.version == version
+                return one
+        time.sleep(0.3)
+    raise TimeoutError(f"{name} did not come back")
+
+
+def seen(installed: Installed) -> dynamo_ray.Status:
+    """Return the cluster's status, whichever releases the members run."""
+    return status(*installed.place())
+
+
+def identities(installed: Installed) -> list[Path]:
+    found = sorted(installed.folder.glob("data/*/IDENTITY"))
+    assert len(found) == 4
+    return found

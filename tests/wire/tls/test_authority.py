@@ -1,0 +1,104 @@
+"""Tests that a client configured with a CA file trusts only servers with a certificate from it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+
+from dynamo_ray.wire.encryption import AUTHORITY, known_encryption
+from dynamo_ray.wire.errors import RefusedError
+from dynamo_ray.wire.handshake_protocol import connect
+from dynamo_ray.wire.keys import peer_credentials
+from tests.wire.conftest import SECRET as KEY
+from tests.wire.tls.conftest import write
+from tests.wire.tls.test_connections import CLIENT_S, speaking
+
+
+@pytest.fixture
+def named(tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Write the CA file that clients are configured to require, and return its path."""
+    path = tmp_path / "authority.pem"
+    path.write_bytes(authority.cert_pem.bytes())
+    monkeypatch.setenv(AUTHORITY, str(path))
+    return path
+
+
+def test_client_with_a_named_authority_connects_by_tls_at_once(
+    on_net: Any, named: Path, folder: Path
+) -> None:
+    @on_net
+    async def _(net: Any) -> None:
+        listener = await net.listen(options=speaking(str(folder)))
+        assert (await net.connect(listener, CLIENT_S)).connected
+        assert listener.counts == {"admitted": 1}
+        assert (await net.connect(listener, peer_credentials(KEY))).connected, "as a member"
+
+
+def test_client_refuses_servers_without_the_named_authority(
+    on_net: Any, tmp_path: Path, named: Path, other_authority: trustme.CA
+) -> None:
+    """Both servers have the cluster's secret, but one uses plaintext and the other another CA."""
+
+    @on_net
+    async def _(net: Any) -> None:
+        clear = await net.listen()
+        with pytest.raises(RefusedError, match=f"{AUTHORITY}={named} requires TLS"):
+            await net.connect(clear, CLIENT_S)
+        own = write(tmp_path / "own", other_authority)
+        other = await net.listen(options=speaking(str(own)))
+        with pytest.raises(
+            RefusedError, match=f"cluster's authority.*{AUTHORITY}={named} requires"
+        ):
+            await net.connect(other, CLIENT_S)
+        assert not clear.connections and not other.connections
+
+
+def test_server_that_hangs_up_as_tls_begins_is_refused(on_net: Any, named: Path) -> None:
+    """Members that encrypt with the cluster's secret, not with certificates, hang up like this."""
+
+    @on_net
+    async def _(net: Any) -> None:
+        async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.read(1)
+            writer.transport.abort()
+
+        async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
+            port = server.sockets[0].getsockname()[1]
+            with pytest.raises(RefusedError, match=f"{AUTHORITY}={named} requires TLS"):
+                await connect("127.0.0.1", port, CLIENT_S)
+
+
+def test_changed_authority_file_is_used_by_running_clients(
+    on_net: Any,
+    tmp_path: Path,
+    named: Path,
+    authority: trustme.CA,
+    other_authority: trustme.CA,
+) -> None:
+    @on_net
+    async def _(net: Any) -> None:
+        named.write_bytes(authority.cert_pem.bytes())
+        old, new = write(tmp_path / "old", authority), write(tmp_path / "new", other_authority)
+        before = await net.listen(options=speaking(str(old)))
+        after = await net.listen(options=speaking(str(new)))
+        await net.connect(before, CLIENT_S)
+        named.write_bytes(authority.cert_pem.bytes() + other_authority.cert_pem.bytes())
+        for one in (before, after):
+            assert (await net.connect(one, CLIENT_S)).connected
+
+
+def test_unreadable_authority_file_is_reported(on_net: Any, named: Path, folder: Path) -> None:
+    @on_net
+    async def _(net: Any) -> None:
+        listener = await net.listen(options=speaking(str(folder)))
+        named.write_text("no certificate")
+        with pytest.raises(RefusedError, match="no certificates in PEM format"):
+            await net.connect(listener, CLIENT_S)
+        named.unlink(missing_ok=True)
+        with pytest.raises(RefusedError, match=r"authority\.pem cannot be read"):
+            await net.connect(listener, CLIENT_S)
+        assert known_encryption(CLIENT_S) is not None
