@@ -23,7 +23,7 @@ from benchmarks import workloads
 from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter, charter_from
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -50,7 +50,7 @@ class Apart(Served):
     def __init__(self, name: str, settings: Settings, nodes: int, module: str) -> None:
         self.name = name
         members = tuple(Member(os.urandom(8), f"n{i + 1}") for i in range(nodes))
-        self.charter = Charter(os.urandom(16), "apart", settings, members)
+        self.cluster_config = ClusterConfig(os.urandom(16), "apart", settings, members)
         self.folder = ""
         self._module = module
         self._secrets = [os.urandom(32)]
@@ -60,7 +60,7 @@ class Apart(Served):
         """Start the nodes and connect a client. A restart reuses the previous data directory."""
         self.folder = self.folder or tempfile.mkdtemp(prefix="dra", dir="/tmp")
         config = {
-            "charter": self.charter.to_dict(),
+            "charter": self.cluster_config.to_dict(),
             "secrets": [secret.hex() for secret in self._secrets],
             "folder": self.folder,
         }
@@ -72,7 +72,7 @@ class Apart(Served):
 
     async def open_session(self, view: View) -> Session:
         """Create the client's session, with a coordinator embedded in this process."""
-        channel = await embedded_channel(self.charter, self._secrets, view)
+        channel = await embedded_channel(self.cluster_config, self._secrets, view)
         return Session([], None, {"here": channel})
 
     async def ask(self, line: str) -> Any:
@@ -179,12 +179,14 @@ async def serve(answer: Callable[[list[NodeServer], str], Awaitable[Any]]) -> No
 
 async def _opened(config: dict[str, Any]) -> list[NodeServer]:
     """Start the nodes listed in the configuration, and connect them to each other."""
-    charter = charter_from(config["charter"])
+    cluster_config = config_from(config["charter"])
     secrets = [bytes.fromhex(one) for one in config["secrets"]]
     nodes: list[NodeServer] = []
-    for member in charter.members:
+    for member in cluster_config.members:
         data_dir = str(Path(config["folder"]) / member.name)
-        nodes.append(await open_node(charter, secrets, member, data_dir, "127.0.0.1", View()))
+        nodes.append(
+            await open_node(cluster_config, secrets, member, data_dir, "127.0.0.1", View())
+        )
     for node in nodes:
         for other in nodes:
             node.learn(other.view)

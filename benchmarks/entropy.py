@@ -23,7 +23,7 @@ from typing import Any
 from unittest import mock
 
 from benchmarks.alone import run_members
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partitions_of
 from dynamo_ray.core.membership.slots import placed
@@ -50,7 +50,7 @@ class Puts:
         member = Member(b"n" * 8, "n1")
         settings = Settings(n=1, r=1, w=1)
         maps = [new_map() for _ in range(Q)]
-        here = placed(Charter(bytes(16), "entropy", settings, (member,)), View())
+        here = placed(ClusterConfig(bytes(16), "entropy", settings, (member,)), View())
         self.keys = keys_of(count)
         self.partitions = partitions_of(self.keys, Q)
         self.node = Node(Replica(member.node, settings, maps, frozenset(range(Q))), settings, here)
@@ -120,12 +120,12 @@ async def compare(count: int, different: int) -> None:
             n=2, r=1, w=1, times=Times(repair_s=1e6), limits=Limits(repair_bytes=1 << 30)
         )
         members = tuple(Member(os.urandom(8), f"n{i + 1}") for i in range(2))
-        charter = Charter(os.urandom(16), "entropy", settings, members)
+        config = ClusterConfig(os.urandom(16), "entropy", settings, members)
         secrets = [os.urandom(32)]
         servers = []
         for member in members:
             data_dir = str(Path(folder) / member.name)
-            server = await open_node(charter, secrets, member, data_dir, "127.0.0.1", View(), True)
+            server = await open_node(config, secrets, member, data_dir, "127.0.0.1", View(), True)
             servers.append(server)
         for server in servers:
             for other in servers:

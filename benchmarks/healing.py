@@ -160,7 +160,7 @@ async def heal(
     client: dynamo_ray.AsyncClient, cluster: dynamo_ray.Cluster, victim: str, keys: list[str]
 ) -> Healed:
     """Kill the node `victim`, overwrite `keys`, and time the repair after the node restarts."""
-    node, credentials = cluster.charter.member(victim).node, credentials_of(cluster.token)
+    node, credentials = cluster.config.member(victim).node, credentials_of(cluster.token)
     copies = Copies(client.session, credentials, [key.encode() for key in keys])
     before = cluster.status()
     cluster.kill_node(victim)
@@ -195,7 +195,7 @@ async def measure(given: argparse.Namespace, cluster: dynamo_ray.Cluster) -> lis
     ring = client.session.placement().ring
     rounds: list[Healed] = []
     for at in range(given.rounds):
-        member = cluster.charter.members[-1 - at % len(cluster.charter.members)]
+        member = cluster.config.members[-1 - at % len(cluster.config.members)]
         partitions = ((key, partition_of(key.encode(), ring.partitions)) for key in keys)
         owned = [key for key, partition in partitions if member.node in ring.owners(partition)]
         rounds.append(await heal(client, cluster, member.name, owned[: given.differ]))

@@ -30,7 +30,7 @@ from benchmarks.five import is_quiet, load
 from benchmarks.report import percentile, spread
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
@@ -75,7 +75,7 @@ class Served:
         self._folder = folder
         self._secrets = [os.urandom(32)]
         members = tuple(Member(os.urandom(8), f"n{i + 1}") for i in range(NODES))
-        self._charter = Charter(os.urandom(16), "moves", Settings(), members)
+        self._config = ClusterConfig(os.urandom(16), "moves", Settings(), members)
         self._idle = 0.0  # CPU usage when idle, in cores
         self.nodes: list[NodeServer] = []
         self.coordinators: list[CoordinatorServer] = []
@@ -83,12 +83,12 @@ class Served:
 
     async def start(self, keys: Sequence[str], value: bytes) -> None:
         """Start the cluster, load the keys, and measure its idle CPU usage."""
-        for member in self._charter.members:
+        for member in self._config.members:
             await self.add(member, is_founder=True)
         for i in range(COORDINATORS):
             self.coordinators.append(
                 await open_coordinator(
-                    self._charter, self._secrets, f"c{i + 1}", HOST, self.nodes[-1].view
+                    self._config, self._secrets, f"c{i + 1}", HOST, self.nodes[-1].view
                 )
             )
         records = [one.record for one in self.coordinators if one.record is not None]
@@ -107,7 +107,7 @@ class Served:
         known = self.nodes[0].view if self.nodes else View()
         data_dir = str(self._folder / member.name)
         server = await open_node(
-            self._charter, self._secrets, member, data_dir, HOST, known, is_founder
+            self._config, self._secrets, member, data_dir, HOST, known, is_founder
         )
         self.nodes.append(server)
         for one in self.nodes:

@@ -36,7 +36,7 @@ from benchmarks.report import spread
 from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.coordinator.server import open_coordinator
@@ -102,7 +102,7 @@ class Cluster(Apart):
 
     async def start(self) -> None:
         await super().start()
-        for _ in self.charter.members:
+        for _ in self.cluster_config.members:
             session = self._new_session()
             await session.open(5.0)
             self.callers.append(Caller(session))
@@ -111,7 +111,7 @@ class Cluster(Apart):
         """Start the coordinators' process, and return a client session that connects to them."""
         self._coordinator = await begin(MODULE, COORDINATE)
         config = {
-            "charter": self.charter.to_dict(),
+            "charter": self.cluster_config.to_dict(),
             "secrets": [secret.hex() for secret in self._secrets],
             "view": msgpack.packb(view.to_rows()).hex(),
         }
@@ -252,10 +252,10 @@ async def coordinate() -> None:
     config = json.loads(await lines.readline())
     secrets = [bytes.fromhex(one) for one in config["secrets"]]
     view = view_from(msgpack.unpackb(bytes.fromhex(config["view"])))
-    charter = charter_from(config["charter"])
+    cluster_config = config_from(config["charter"])
     servers = [
-        await open_coordinator(charter, secrets, f"c{number + 1}", "127.0.0.1", view)
-        for number in range(len(charter.members))
+        await open_coordinator(cluster_config, secrets, f"c{number + 1}", "127.0.0.1", view)
+        for number in range(len(cluster_config.members))
     ]
     for server, other in product(servers, servers):
         server.learn(other.view)

@@ -13,7 +13,7 @@ from .options import Target
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import Status
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.cluster.connecting import Way
+    from dynamo_ray.cluster.connecting import ConnectArguments
 
 TOKEN_VARIABLE = "DYNAMO_RAY_TOKEN"
 
@@ -28,19 +28,21 @@ class Connection(NamedTuple):
         return await status(self.client.session, self.credentials)
 
 
-def connect_args(target: Target) -> Way:
-    from dynamo_ray.cluster.connecting import Way, parse_addresses
+def connect_args(target: Target) -> ConnectArguments:
+    from dynamo_ray.cluster.connecting import ConnectArguments, parse_addresses
     from dynamo_ray.profiles.files import load_profile
 
     token = target.token or os.environ.get(TOKEN_VARIABLE)
     if target.address:
         addresses = parse_addresses(target.address)
-        return Way(address=",".join(addresses), token=token or _token_for(target, addresses))
+        return ConnectArguments(
+            address=",".join(addresses), token=token or _token_for(target, addresses)
+        )
     name = name_of(target)
     profile = load_profile(name)
     if profile is None:
-        return Way(name)  # will be looked up in the Ray cluster at RAY_ADDRESS
-    return Way(name, ",".join(profile.addresses), token or profile.token)
+        return ConnectArguments(name)  # will be looked up in the Ray cluster at RAY_ADDRESS
+    return ConnectArguments(name, ",".join(profile.addresses), token or profile.token)
 
 
 def name_of(target: Target) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Loopback, run
@@ -116,7 +116,7 @@ def test_moved_modules_are_importable_by_old_names() -> None:
         assert importlib.import_module(before) is importlib.import_module(now)
     assert pickle.loads(b"cdynamo_ray.found\nFound\n.") is dynamo_ray.Found
     assert pickle.loads(b"cdynamo_ray.client.blocking\nClient\n.") is Client
-    assert pickle.loads(b"cdynamo_ray.core.charter\nCharter\n.") is Charter
+    assert pickle.loads(b"cdynamo_ray.core.charter\nCharter\n.") is ClusterConfig
 
 
 def test_every_released_module_path_imports_and_no_file_is_loaded_twice() -> None:

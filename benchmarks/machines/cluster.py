@@ -9,7 +9,7 @@ from benchmarks.machines.meters import CLIENT, COORDINATOR, NODE
 from benchmarks.machines.shape import (
     SECRET,
     ZONES,
-    charter_of,
+    config_of,
     member_of,
     open_client,
     seeds_of,
@@ -46,7 +46,7 @@ class Cluster:
         With `founders`, the ring is that of a cluster that began with so many machines.
         """
         self.model, self.zones = model, zones
-        self.charter = charter_of(founders or machines, name, zones)
+        self.config = config_of(founders or machines, name, zones)
         self.machines: list[Member] = []
         self.nodes: dict[Core, NodeServer] = {}
         self.coordinators: dict[Core, CoordinatorServer] = {}
@@ -54,7 +54,7 @@ class Cluster:
         self.keys: list[bytes] = []
         self.value = b""
         members = [member_of(index, name, zones) for index in range(machines)]
-        self._start_nodes(members, view_after_joins(self.charter, members[founders or machines :]))
+        self._start_nodes(members, view_after_joins(self.config, members[founders or machines :]))
         self._start_coordinators(self.machines[: pool or None])
         model.wait_until(self._is_connected, "the members to connect")
 
@@ -81,7 +81,7 @@ class Cluster:
 
         async def put_all() -> None:
             client = await open_client(seeds_of(self.placement.view))
-            await client.put_many(dict.fromkeys(self.keys, self.value), w=self.charter.settings.n)
+            await client.put_many(dict.fromkeys(self.keys, self.value), w=self.config.settings.n)
             await client.close()
 
         first = self.machines[0]
@@ -93,7 +93,7 @@ class Cluster:
     def add_machines(self, count: int) -> None:
         """Start a node and a coordinator on each of `count` new machines. They own nothing yet."""
         have = len(self.machines)
-        new = [member_of(have + index, self.charter.name, self.zones) for index in range(count)]
+        new = [member_of(have + index, self.config.name, self.zones) for index in range(count)]
         self._start_nodes(new, self.placement.view)
         self._start_coordinators(new)
 
@@ -111,7 +111,7 @@ class Cluster:
         for one in members:
             core = self.model.spawn(NODE, one.machine, one.zone)
             folder = f"/{one.machine}"
-            work[core] = open_node(self.charter, [SECRET], one, folder, core.host, view, is_new)
+            work[core] = open_node(self.config, [SECRET], one, folder, core.host, view, is_new)
         self.nodes.update(zip(work, self.model.gather(work.items()), strict=True))
         self.machines += members
         self._publish_records()
@@ -122,7 +122,7 @@ class Cluster:
         for one in beside:
             core, name = self.model.spawn(COORDINATOR, one.machine, one.zone), names[one.machine]
             work[core] = open_coordinator(
-                self.charter, [SECRET], name, core.host, view, zone=one.zone, machine=one.machine
+                self.config, [SECRET], name, core.host, view, zone=one.zone, machine=one.machine
             )
         self.coordinators.update(zip(work, self.model.gather(work.items()), strict=True))
         self._publish_records()

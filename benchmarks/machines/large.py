@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from benchmarks.machines.cores import Core, Model, new_model
 from benchmarks.machines.meters import COORDINATOR, NODE, Measured
-from benchmarks.machines.shape import SECRET, charter_of, member_of, record_of
+from benchmarks.machines.shape import SECRET, config_of, member_of, record_of
 from benchmarks.machines.stubs import SharedView, Stub
 from benchmarks.machines.trial import Trial, print_head, print_row
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import Plan, plan
 from dynamo_ray.core.membership.pool import coordinator_of
@@ -32,11 +32,11 @@ def large(trial: Trial) -> None:
     print_head("nodes", "partitions", "first ring s", "plan a join s", "a leave s", "largest share")
     joins = {}
     for nodes in trial.sizes(256, 1000):
-        charter = charter_of(nodes)
+        config = config_of(nodes)
         _first_ring.cache_clear()
-        ring, ring_s = _timed(charter.ring)
-        joins[charter], join_s = _timed(plan, ring, [member_of(nodes)])
-        _, leave_s = _timed(plan, joins[charter].after, (), [charter.members[1].name])
+        ring, ring_s = _timed(config.ring)
+        joins[config], join_s = _timed(plan, ring, [member_of(nodes)])
+        _, leave_s = _timed(plan, joins[config].after, (), [config.members[1].name])
         share = max(Counter(ring.slots).values()) * nodes / len(ring.slots)
         print_row(nodes, ring.partitions, ring_s, join_s, leave_s, share)
     print()
@@ -49,21 +49,21 @@ def large(trial: Trial) -> None:
         "idle, % of a core",
         "lost connections",
     )
-    for charter, join in joins.items():
+    for config, join in joins.items():
         for role in (NODE, COORDINATOR):
             with new_model(trial.seed) as model:
                 model.meter = trial.meter(Measured)
-                print_row(len(charter.members), role, *_among_stubs(model, charter, role, join))
+                print_row(len(config.members), role, *_among_stubs(model, config, role, join))
 
 
-def _among_stubs(model: Model, charter: Charter, role: str, join: Plan) -> tuple[float, ...]:
-    nodes = [record_of(one) for one in charter.members]
+def _among_stubs(model: Model, config: ClusterConfig, role: str, join: Plan) -> tuple[float, ...]:
+    nodes = [record_of(one) for one in config.members]
     records = [*nodes, *map(_coordinator_beside, nodes)]
     shared = SharedView(View().with_records(records))
     joining = record_of(member_of(len(nodes)))
     # All members connect to a node, but none to a coordinator.
     stubs = {
-        model.spawn("stub", record.host, record.zone): Stub(charter, record, shared)
+        model.spawn("stub", record.host, record.zone): Stub(config, record, shared)
         for record in (*(records[1:] if role == NODE else nodes), joining)
     }
     model.gather((core, stub.listen()) for core, stub in stubs.items())
@@ -71,7 +71,7 @@ def _among_stubs(model: Model, charter: Charter, role: str, join: Plan) -> tuple
         model.gather((core, stub.follow(nodes[0])) for core, stub in stubs.items())
         model.wait(SETTLE_S)
 
-    core, server = _start(model, charter, role, shared.view)
+    core, server = _start(model, config, role, shared.view)
     peers = [peer for one in (server, *stubs.values()) for peer in one.peers.values()]
     model.wait_until(lambda: all(peer.connected for peer in peers), "the connections")
     model.wait(SETTLE_S)
@@ -93,15 +93,15 @@ def _among_stubs(model: Model, charter: Charter, role: str, join: Plan) -> tuple
     return *stalls_ms, 100 * idle.busy_s / SETTLE_S, lost
 
 
-def _start(model: Model, charter: Charter, role: str, view: View) -> tuple[Core, Member]:
+def _start(model: Model, config: ClusterConfig, role: str, view: View) -> tuple[Core, Member]:
     _first_ring.cache_clear()  # a new process has to compute it
-    first = charter.members[0]
+    first = config.members[0]
     host, name = first.machine, coordinator_of(first.name)
     core = model.spawn(role, host, first.zone)
     if role == NODE:
-        work = open_node(charter, [SECRET], first, f"/{host}", host, view)
+        work = open_node(config, [SECRET], first, f"/{host}", host, view)
     else:
-        work = open_coordinator(charter, [SECRET], name, host, view, zone=first.zone, machine=host)
+        work = open_coordinator(config, [SECRET], name, host, view, zone=first.zone, machine=host)
     return core, *model.gather([(core, work)])
 
 

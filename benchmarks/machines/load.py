@@ -95,7 +95,7 @@ def warm_up(*clusters: Cluster) -> None:
     load = Load(*clusters, callers=4)
     load.run(1)
     load.stop()
-    model.wait(clusters[0].charter.settings.times.tick_s)
+    model.wait(clusters[0].config.settings.times.tick_s)
 
 
 def _running_clients(clusters: Sequence[Cluster]) -> list[tuple[Core, AsyncClient]]:

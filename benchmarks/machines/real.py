@@ -27,10 +27,10 @@ from typing import Any, NamedTuple
 from benchmarks.machines.cluster import VALUE_BYTES, keys_for
 from benchmarks.machines.load import Callers, Latencies
 from benchmarks.machines.meters import COORDINATOR, NODE
-from benchmarks.machines.shape import ZONES, charter_of, open_client, seeds_of
+from benchmarks.machines.shape import ZONES, config_of, open_client, seeds_of
 from benchmarks.machines.throughput import of_new_cluster
 from benchmarks.machines.trial import Trial, print_head, print_row, shown
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import coordinator_of
 from dynamo_ray.process import runtime
@@ -113,8 +113,8 @@ class Processes(NamedTuple):
 
 
 def _start(stack: ExitStack, folder: str, number: int, machines: int) -> Processes:
-    charter, secret = charter_of(machines), os.urandom(32)
-    programs = [Program(charter, secret, index) for index in range(machines)]
+    config, secret = config_of(machines), os.urandom(32)
+    programs = [Program(config, secret, index) for index in range(machines)]
     nodes, coordinators, clients = (
         [stack.enter_context(closing(Child(one))) for one in programs] for _ in range(3)
     )
@@ -170,10 +170,10 @@ class _NoPandas:
 class Program:
     """Runs the node, the coordinator or the clients of one machine."""
 
-    def __init__(self, charter: Charter, secret: bytes, index: int) -> None:
-        self._charter, self._secret = charter, secret
-        self._node, self._host = charter.members[index], f"127.0.1.{index + 1}"
-        self._keys = keys_for(len(charter.members))
+    def __init__(self, config: ClusterConfig, secret: bytes, index: int) -> None:
+        self._config, self._secret = config, secret
+        self._node, self._host = config.members[index], f"127.0.1.{index + 1}"
+        self._keys = keys_for(len(config.members))
         self._callers = Callers(self._keys, bytes(VALUE_BYTES))
         self._used_s = 0.0
 
@@ -193,14 +193,14 @@ class Program:
         warm_up()  # or the node does it in the background, while it is measured
         node, secrets = self._node, [self._secret]
         self._server = await open_node(
-            self._charter, secrets, node, f"{folder}/{node.name}", self._host, View()
+            self._config, secrets, node, f"{folder}/{node.name}", self._host, View()
         )
         return self._server.record
 
     async def start_coordinator(self, view: View) -> MemberRecord:
         node, name = self._node, coordinator_of(self._node.name)
         self._server = await open_coordinator(
-            self._charter, [self._secret], name, self._host, view, 0, node.zone, node.machine
+            self._config, [self._secret], name, self._host, view, 0, node.zone, node.machine
         )
         return self._server.record
 

@@ -7,7 +7,7 @@ from random import Random
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import partitions_for
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
@@ -30,11 +30,11 @@ def member_of(index: int, cluster: str = "m", zones: int = ZONES) -> Member:
     return Member(Random(machine).randbytes(8), f"n{index + 1}", zone, 1, machine)
 
 
-def charter_of(machines: int, name: str = "m", zones: int = ZONES) -> Charter:
+def config_of(machines: int, name: str = "m", zones: int = ZONES) -> ClusterConfig:
     """Return the charter that `start` makes for this many machines, but with repeatable ids."""
     members = tuple(member_of(index, name, zones) for index in range(machines))
     settings = Settings(partitions=partitions_for(machines, Settings().partitions, machines))
-    return Charter(Random(name).randbytes(16), name, settings, members)
+    return ClusterConfig(Random(name).randbytes(16), name, settings, members)
 
 
 def record_of(node: Member) -> MemberRecord:
@@ -43,9 +43,9 @@ def record_of(node: Member) -> MemberRecord:
     return MemberRecord(bytes(14), FIRST_REVISION, node.node, NODE_ROLE, node.name, *place)
 
 
-def view_after_joins(charter: Charter, joining: Sequence[Member]) -> View:
+def view_after_joins(config: ClusterConfig, joining: Sequence[Member]) -> View:
     """Return the view after these nodes have joined one by one, with the planner's moves."""
-    ring, slots = charter.ring(), {}
+    ring, slots = config.ring(), {}
     for node in joining:
         change = plan(ring, add=[node])
         slots |= {slot: Slot(1, owner) for slot, owner in change.receivers.items()}

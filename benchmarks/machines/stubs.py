@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from benchmarks.machines.shape import SECRET
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.detector import beat_s
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views
 from dynamo_ray.core.messages.kinds import DIGESTS, NEWS, STATUS, STATUSED
@@ -22,7 +22,7 @@ from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import peer_credentials
-from dynamo_ray.wire.listener import Door, serve
+from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 
@@ -38,32 +38,32 @@ class SharedView:
 
 
 class Stub:
-    def __init__(self, charter: Charter, record: MemberRecord, shared: SharedView) -> None:
+    def __init__(self, config: ClusterConfig, record: MemberRecord, shared: SharedView) -> None:
         self.record = record
         self.peers: dict[bytes, Peer] = {}
         self.lost_connections = 0
-        self._charter, self._gossip = charter, shared.gossip
+        self._config, self._gossip = config, shared.gossip
         self._incoming = IncomingConnections(record.member, self.peers)
-        heartbeat_s = charter.settings.times.heartbeat_s
+        heartbeat_s = config.settings.times.heartbeat_s
         self._options = Options(interval_s=heartbeat_s, missed_pings=20, backoff_max_s=RETRY_S)
 
     async def listen(self) -> None:
         record = self.record
-        identity = Identity(self._charter.cluster_id, record.member, record.incarnation)
-        door = Door(identity, [SECRET], self._incoming.on_open)
+        identity = Identity(self._config.cluster_id, record.member, record.incarnation)
+        door = ListenerConfig(identity, [SECRET], self._incoming.on_open)
         await serve(record.host, record.port, self._on_call, config=door, options=self._options)
 
     async def follow(self, node: MemberRecord) -> None:
         """Keep a connection to `node`, and try again while it is down."""
-        charter = self._charter
+        config = self._config
         self.peers[node.member] = peer = Peer(
             (node.host, node.port),
-            peer_credentials(SECRET, charter.cluster_id),
+            peer_credentials(SECRET, config.cluster_id),
             rng=runtime.rng(),
             hooks=Hooks(on_up=self._on_up, on_down=self._on_down, handler=self._on_call),
             options=self._options,
         )
-        peer.ping_every(beat_s(charter.settings.times, len(charter.members) - 1))
+        peer.ping_every(beat_s(config.settings.times, len(config.members) - 1))
         peer.start()
 
     def _on_up(self, connection: Connection) -> None:

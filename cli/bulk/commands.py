@@ -124,7 +124,7 @@ async def load(
     tally, written, is_interrupted = Tally(), DuplicateCounter(), False
     try:
         async with connected(target) as connection:
-            name = "" if target.address else connection.client.session.charter.name
+            name = "" if target.address else connection.client.session.config.name
             # In a thread, because a pipe may block before its first byte.
             source = await in_daemon_thread(lambda: _source(path, rows, writing.exact, connection))
             progress = render.Progress("would load" if dry_run else "loading", source.total)
@@ -440,7 +440,7 @@ async def _write_dump(
                 progress.at(0, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
             return 0
         async with open_reader(connection.client.session, connection.credentials) as reader:
-            partitions = reader.charter.settings.partitions
+            partitions = reader.config.settings.partitions
             pages = _pages(reader, connection, selection)
             for partition in range(partitions):
                 async for page in pages(partition):

@@ -71,10 +71,12 @@ def _next_command(state: str, is_unfinished: bool) -> str:
 
 
 async def _is_reachable(addresses: list[str], token: str) -> bool:
-    from dynamo_ray.cluster.connecting import Way, open_async
+    from dynamo_ray.cluster.connecting import ConnectArguments, open_async
     from dynamo_ray.errors import DynamoError
 
-    way = Way(address=",".join(addresses), token=token, defaults=(("timeout_s", ANSWER_S),))
+    way = ConnectArguments(
+        address=",".join(addresses), token=token, defaults=(("timeout_s", ANSWER_S),)
+    )
     try:
         client = await open_async(way, members_only=True)
     except DynamoError:

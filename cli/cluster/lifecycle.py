@@ -27,7 +27,7 @@ from .start_options import Shape, SiteOptions
 if TYPE_CHECKING:
     from dynamo_ray.cluster.directory import StartArguments
     from dynamo_ray.cluster.lifecycle import Cluster
-    from dynamo_ray.core.membership.cluster_config import Charter
+    from dynamo_ray.core.membership.cluster_config import ClusterConfig
     from dynamo_ray.errors import DynamoError
     from dynamo_ray.profiles.files import Profile
     from dynamo_ray.redis.admin.status import RedisStatus
@@ -115,7 +115,7 @@ def _start(
             _plan(name, shape.arguments(), Path(old.data_dir))
             there = read_stored(Path(old.data_dir))
             if there is not None:
-                shape.arguments().plain().check(there.charter)
+                shape.arguments().plain().check(there.config)
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
             shape.arguments().check_running(name, *kept)
         if follow is not None:
@@ -189,18 +189,18 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     from dynamo_ray.core.membership.machines import one_machine_notice
 
     arguments = arguments.plain()
-    charter = check_start(folder, name, arguments)
-    is_new = charter is None
-    if charter is None:
-        charter = arguments.charter(name)
-    settings, count = charter.settings, len(charter.members)
+    config = check_start(folder, name, arguments)
+    is_new = config is None
+    if config is None:
+        config = arguments.config(name)
+    settings, count = config.settings, len(config.members)
     quorums = f"N={settings.n} R={settings.r} W={settings.w}"
     shape = f"{quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
         shape += ", encrypted"
     if port := arguments.redis(redis_port_in(folder)):
         shape += f", Redis port {port}"
-    on = Counter(member.machine for member in charter.members if member.machine)
+    on = Counter(member.machine for member in config.members if member.machine)
     several = max(on.values(), default=1) > 1
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
     where = f" on {', '.join(named)}" if on else ""
@@ -492,7 +492,7 @@ def _attached(name: str, profile: Profile | None) -> Cluster:
     _check_known(name, profile)
     address = connect_ray(profile)
     cluster = dynamo_ray.attach(name, ray_address=address)
-    check_identity(cluster.charter, name, profile, address)
+    check_identity(cluster.config, name, profile, address)
     return cluster
 
 
@@ -521,10 +521,10 @@ def connect_ray(profile: Profile | None) -> str | None:
 
 
 def check_identity(
-    charter: Charter, name: str, profile: Profile | None, ray_address: str | None
+    config: ClusterConfig, name: str, profile: Profile | None, ray_address: str | None
 ) -> None:
     """Raise CommandError if the running cluster's id differs from the id in the saved profile."""
-    if profile and profile.cluster_id not in ("", charter.cluster_id.hex()):
+    if profile and profile.cluster_id not in ("", config.cluster_id.hex()):
         raise CommandError(
             Exit.REFUSED,
             f"the cluster {name!r} on Ray at {ray_address} is not the one that you started under "

@@ -55,14 +55,14 @@ class DemoPage:
             self.is_ready.set()
 
     async def _open(self) -> tuple[Session, str]:
-        from dynamo_ray.cluster.connecting import Way, open_with_token
+        from dynamo_ray.cluster.connecting import ConnectArguments, open_with_token
         from dynamo_ray.profiles.files import load_profile
 
         while (profile := load_profile(self._name)) is None:
             if self._service is not None:
                 self._service.watch.problem = "its nodes are being started"
             await asyncio.sleep(POLL_S)
-        way = Way(self._name, ",".join(profile.addresses), profile.token)
+        way = ConnectArguments(self._name, ",".join(profile.addresses), profile.token)
         client, token = await open_with_token(way, members_only=True)
         return client.session, token
 

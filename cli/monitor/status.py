@@ -326,7 +326,7 @@ async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = J
     from dynamo_ray.errors import KeyTooLargeError
 
     async with connected(target) as connection:
-        limit = connection.client.session.charter.settings.limits.key_bytes
+        limit = connection.client.session.config.settings.limits.key_bytes
         if not 1 <= len(key_bytes(key)) <= limit:
             raise KeyTooLargeError(limit, len(key_bytes(key)))
         if exact:

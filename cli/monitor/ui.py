@@ -40,7 +40,7 @@ async def ui(
     place = parse_listen(listen) if listen is not None else None
     token = await watch_token(target)  # the printed link contains it
     async with connected(target, members_only=True) as connection:
-        name = connection.client.session.charter.name
+        name = connection.client.session.config.name
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)

@@ -59,7 +59,7 @@ def add(
     name = site.member.name
     plan = asyncio.run(preview_plan(target, add_planner(site.member), force))
     warning = "; each key stays on one node only, and this cannot change" * (
-        cluster.charter.settings.n == 1
+        cluster.config.settings.n == 1
     )
     if not confirmed(change, f"add node {name} to cluster {cluster.name}{warning}"):
         return

@@ -27,7 +27,7 @@ async def ring(
 ) -> None:
     """Show how many partition replicas each node owns."""
     async with connected(target) as connection:
-        charter = connection.client.session.charter
+        config = connection.client.session.config
         placed = connection.client.session.placement().ring
     names = {member.node: member.name for member in placed.members}
     owners = [[names[o] for o in placed.owners(p)] for p in range(placed.partitions)]
@@ -36,7 +36,7 @@ async def ring(
         render.show_json(
             {
                 "schema": "dynamo_ray.ring/1",
-                "name": charter.name,
+                "name": config.name,
                 "epoch": placed.epoch.hex(),
                 "n": placed.copies,
                 "partitions": placed.partitions,

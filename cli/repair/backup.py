@@ -201,7 +201,7 @@ def internals_of(name: str) -> ClusterInternals:
     profile = load_profile(name)
     address = connect_ray(profile)
     found = internals(name, address)
-    check_identity(found.charter, name, profile, address)
+    check_identity(found.config, name, profile, address)
     return found
 
 

@@ -238,6 +238,6 @@ def _by_owners(where: dict[int, list[str]]) -> dict[str, int]:
 
 
 def _check_partition(connection: Connection, partition: int | None) -> None:
-    q = connection.client.session.charter.settings.partitions
+    q = connection.client.session.config.settings.partitions
     if partition is not None and partition >= q:
         raise UsageError(f"--partition must be between 0 and {q - 1}, not {partition}")

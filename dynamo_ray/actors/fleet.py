@@ -31,7 +31,7 @@ from dynamo_ray.actors.ray_cluster.attaching import ray_address as ray_address
 from dynamo_ray.actors.ray_cluster.job_environment import create_actor
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.cluster_config import Charter, charter_from
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
@@ -67,7 +67,7 @@ _CLASSES = {NODE: restartable(NodeActor), COORDINATOR: restartable(CoordinatorAc
 class ClusterInfo:
     """A cluster's charter, view and secrets: all that is needed to reach it or to start members."""
 
-    charter: Charter
+    config: ClusterConfig
     view: View
     secrets: list[bytes] = field(repr=False)
     node_memory: str = ""
@@ -76,7 +76,7 @@ class ClusterInfo:
 
     def founding(self) -> dict[str, Any]:
         return {
-            "charter": self.charter.to_dict(),
+            "charter": self.config.to_dict(),
             "secrets": self.secrets,
             "view": self.view.to_rows(),
             "node_memory": self.node_memory,
@@ -104,13 +104,13 @@ def known_machines(info: ClusterInfo) -> list[Machine]:
 
 
 def default_homes(info: ClusterInfo) -> dict[str, str]:
-    nodes = placed(info.charter, info.view).ring.members
-    return default_pool(nodes, info.charter.nodes_per_machine)
+    nodes = placed(info.config, info.view).ring.members
+    return default_pool(nodes, info.config.nodes_per_machine)
 
 
 def coordinator_homes(info: ClusterInfo) -> dict[str, str]:
     """Return {coordinator: its machine} as the ring requires, or {} if the pool's size is fixed."""
-    return default_homes(info) if pool_setting.is_automatic(info.charter.cluster_id) else {}
+    return default_homes(info) if pool_setting.is_automatic(info.config.cluster_id) else {}
 
 
 def create_node(
@@ -123,7 +123,7 @@ def create_node(
     """
     where, founding = placement.pinned(member.machine), {**info.founding(), "first_start": is_new}
     return create(
-        info.charter.name, NODE, member.name, where, founding, row_of(member), data_dir, host
+        info.config.name, NODE, member.name, where, founding, row_of(member), data_dir, host
     )
 
 
@@ -138,7 +138,7 @@ def create_coordinator(
     names = [machine.name for machine in machines]
     turn = int(name[1:]) - 1 if name[1:].isdecimal() else 0
     where = placement.preferred(names.index(home) if home in names else turn, machines)
-    return create(info.charter.name, COORDINATOR, name, where, info.founding(), name, host)
+    return create(info.config.name, COORDINATOR, name, where, info.founding(), name, host)
 
 
 def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str = "") -> None:
@@ -148,7 +148,7 @@ def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str =
         return
     if place.spread_dir:
         placement.named_disks(place.spread_dir)  # finds the Ray node to pin the actor to
-    for member in placed(place.charter, place.view).ring.members:
+    for member in placed(place.config, place.view).ring.members:
         if member.name == name:
             create_node(place, member, str(folder / name), host)
 
@@ -230,10 +230,10 @@ def locate(cluster: str) -> ClusterInfo:
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
                 data = ray.get(call)
-                charter, view = charter_from(data["charter"]), view_from(data["view"])
+                config, view = config_from(data["charter"]), view_from(data["view"])
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
                 spread_dir = data.get("spread_dir", "")
-                return ClusterInfo(charter, view, data["secrets"], memory, encrypt, spread_dir)
+                return ClusterInfo(config, view, data["secrets"], memory, encrypt, spread_dir)
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{ray_address()}; start it, or check RAY_ADDRESS"
@@ -337,7 +337,7 @@ def check_release(machine: str, view: View) -> None:
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
     """Start a new node in a running cluster and wait until it is up. Stop it if startup fails."""
     place, _ = survey(cluster)
-    view = placed(place.charter, place.view).learn(view).view
+    view = placed(place.config, place.view).learn(view).view
     hosts = [record.host for record in place.view.nodes().values()]
     host = "" if member.machine else max(sorted(set(hosts)), key=hosts.count)
     # Not `is_new`: the node cannot yet prove that it holds the data of its slots.

@@ -40,7 +40,7 @@ _log = logging.getLogger("dynamo_ray.following")
 class FollowingLoop:
     def __init__(self, me: str, server: CoordinatorServer, stopping: threading.Event) -> None:
         self._server, self._stopping = server, stopping
-        self._cluster, self._cluster_id = server.charter.name, server.charter.cluster_id
+        self._cluster, self._cluster_id = server.config.name, server.config.cluster_id
         self._follower, self._presence = Follower(me), Presence()
         self._info: ClusterInfo | None = None
         self._replace_after_s = 0.0

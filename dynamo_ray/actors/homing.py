@@ -87,7 +87,7 @@ def needed(cluster: str, me: str) -> list[Repair]:
 
 def _share_addresses(info: ClusterInfo) -> None:
     """Pass new addresses on through Ray, because gossip cannot if all of them have changed."""
-    cluster = info.charter.name
+    cluster = info.config.name
     nodes = fleet.members(cluster, NODE)
     for name in fleet.answering(cluster, NODE, random.sample([*nodes], min(len(nodes), SAMPLE))):
         view = fleet.merged(info.view, fleet.brief({name: nodes[name]}, info.view, POLL_S).values())
@@ -98,8 +98,8 @@ def _share_addresses(info: ClusterInfo) -> None:
 
 def _stranded(info: ClusterInfo) -> Iterator[Repair]:
     """Yield a restart for each silent member whose disk is now on another Ray node."""
-    cluster = info.charter.name
-    nodes = {one.name: one.machine for one in placed(info.charter, info.view).ring.members}
+    cluster = info.config.name
+    nodes = {one.name: one.machine for one in placed(info.config, info.view).ring.members}
     coordinators = {one.name: one.machine for one in serving(info.view)}
     for role, homes in ((NODE, nodes), (COORDINATOR, coordinators)):
         if not (silent := homes.keys() - fleet.answering(cluster, role, homes)):
@@ -115,7 +115,7 @@ def _stranded(info: ClusterInfo) -> Iterator[Repair]:
 
 
 def _restart(info: ClusterInfo, role: str, name: str) -> None:
-    cluster = info.charter.name
+    cluster = info.config.name
     _log.warning("restarting %s %s on the Ray node that has its disk now", role, name)
     fleet.remove(cluster, role, [name])
     fleet.recreate(info, role, name, Path(info.spread_dir))

@@ -28,7 +28,7 @@ from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
@@ -145,7 +145,7 @@ def _actor_id() -> str:
     return (ray.is_initialized() and ray.get_runtime_context().get_actor_id()) or ""
 
 
-class GoingInCirclesError(Exception):
+class CrashLoopError(Exception):
     """A member is in a crash loop: several times in a row, it exited soon after starting."""
 
 
@@ -162,14 +162,14 @@ class MemberActor:
         keep_large_buffers()
         self.founding = founding
         self.name = name
-        self.charter = charter_from(founding["charter"])
+        self.config = config_from(founding["charter"])
         self.secrets: list[bytes] = founding["secrets"]
         if encrypt := founding.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
         self._stopping = threading.Event()
         if _actor_id():
-            member_logs.register(self.charter.name, name)
-        self._run = CrashHistory(self.charter.name, name, _actor_id())
+            member_logs.register(self.config.name, name)
+        self._run = CrashHistory(self.config.name, name, _actor_id())
         self._begin_at = time.monotonic() + self._run.pause_s
         self.hosted = HostedServer(self._begin)
         if _actor_id() and threading.current_thread() is threading.main_thread():
@@ -179,9 +179,9 @@ class MemberActor:
         raise NotImplementedError
 
     async def _begin(self) -> Member:
-        """Start the server, or raise GoingInCirclesError during the backoff after a crash loop."""
+        """Start the server, or raise CrashLoopError during the backoff after a crash loop."""
         if time.monotonic() < self._begin_at:
-            raise GoingInCirclesError(self._run.describe())
+            raise CrashLoopError(self._run.describe())
         self._run.begin()
         try:
             server = await self._open()
@@ -203,11 +203,11 @@ class MemberActor:
         return view_from(self.founding["view"])
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        return self.hosted.describe(wait_s) | self._charter_status()
+        return self.hosted.describe(wait_s) | self._config_status()
 
-    def _charter_status(self) -> dict[str, Any]:
-        charter = self.charter
-        return {"charter": {"settings": charter.settings.to_dict(), "revision": charter.revision}}
+    def _config_status(self) -> dict[str, Any]:
+        config = self.config
+        return {"charter": {"settings": config.settings.to_dict(), "revision": config.revision}}
 
     def introduce(self) -> Founding:
         return {**self.founding, "view": self.hosted.view_rows(ANSWER_S) or self.founding["view"]}
@@ -287,7 +287,7 @@ class NodeActor(MemberActor):
         if spread_dir := self.founding.get("spread_dir"):
             disk_names.check(Path(spread_dir), self.member.machine)
         server = await self._open_node(
-            self.charter,
+            self.config,
             self.secrets,
             self.member,
             self.data_dir,
@@ -298,9 +298,9 @@ class NodeActor(MemberActor):
         )
         if not server.had_peers and _actor_id() and _was_restarted():
             threading.Thread(
-                target=_rejoin, args=(self.charter.name, self.name), daemon=True
+                target=_rejoin, args=(self.config.name, self.name), daemon=True
             ).start()
-        durability = Durability[self.charter.settings.durability]
+        durability = Durability[self.config.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.earlier_incarnation.hex()
             with suppress(OSError):
@@ -323,7 +323,7 @@ class CoordinatorActor(MemberActor):
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         server = self.hosted.server
         if self.leaving or (server is not None and server.leaving):
-            return {"state": LEAVING, "pid": os.getpid(), **self._charter_status()}
+            return {"state": LEAVING, "pid": os.getpid(), **self._config_status()}
         return super().describe(wait_s)
 
     def leave(self, timeout_s: float) -> bool:
@@ -336,15 +336,15 @@ class CoordinatorActor(MemberActor):
     async def _open(self) -> Member:
         view = self._view()
         if _was_restarted():
-            view = merge_views(view, await asyncio.to_thread(current_view, self.charter.name))
+            view = merge_views(view, await asyncio.to_thread(current_view, self.config.name))
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name
         server = await open_coordinator(
-            self.charter, self.secrets, self.name, self.host, view, port, zone, machine
+            self.config, self.secrets, self.name, self.host, view, port, zone, machine
         )
         if self._has_machine_label and not self._is_watching:
             self._is_watching = True
-            names = self.charter.name, self.name
+            names = self.config.name, self.name
             threading.Thread(target=_watch_machines, args=(*names, server), daemon=True).start()
             if machine or self.founding.get("spread_dir"):
                 watch = partial(_watch_homes, *names, self._stopping)
@@ -352,7 +352,7 @@ class CoordinatorActor(MemberActor):
                 follow = partial(_follow_machines, self.name, server, self._stopping)
                 threading.Thread(target=follow, daemon=True).start()
         if _actor_id():
-            arguments = self.charter.cluster_id, partial(self._serve_redis, server)
+            arguments = self.config.cluster_id, partial(self._serve_redis, server)
             threading.Thread(target=port_setting.follow, args=arguments, daemon=True).start()
         return server
 

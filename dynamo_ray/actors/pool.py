@@ -49,7 +49,7 @@ def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[
 
 
 def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
-    described = fleet.brief(fleet.members(info.charter.name, COORDINATOR), info.view, ANSWER_S)
+    described = fleet.brief(fleet.members(info.config.name, COORDINATOR), info.view, ANSWER_S)
     return scaling_to(tuple(wanted), {name: one["state"] for name, one in described.items()})
 
 
@@ -59,7 +59,7 @@ def reconcile(cluster: str) -> ClusterInfo | None:
     Returns the cluster with its new view, or None for a fixed pool. It is safe to interrupt and to
     repeat. Raises UnavailableError if a coordinator cannot start.
     """
-    if not pool_setting.is_automatic(fleet.locate(cluster).charter.cluster_id):
+    if not pool_setting.is_automatic(fleet.locate(cluster).config.cluster_id):
         return None
     info, _ = fleet.survey(cluster)
     change = plan(info, [*fleet.default_homes(info)])
@@ -74,7 +74,7 @@ def move(info: ClusterInfo, name: str, home: str) -> None:
     """Restart a coordinator on the machine `home`, if Ray can start an actor there."""
     if any(one.name == home for one in fleet.known_machines(info)):
         _log.warning("moving coordinator %s back to machine %s", name, home)
-        _stop_coordinators(info.charter.name, [name])
+        _stop_coordinators(info.config.name, [name])
         begin(info, {name: home}, "")
 
 
@@ -86,7 +86,7 @@ def answering_before(cluster: str, me: str, limit: int) -> list[str]:
 
 
 def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
-    cluster, view = place.charter.name, place.view
+    cluster, view = place.config.name, place.view
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
         homes = fleet.coordinator_homes(place)

@@ -22,7 +22,7 @@ from dynamo_ray.actors import fleet, pool, release_check
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
 from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
@@ -49,15 +49,15 @@ class ObservedCluster:
     members: tuple[MemberState, ...]
     lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
-    charters: dict[str, Charter] = field(default_factory=dict)  # of members that report theirs
+    configs: dict[str, ClusterConfig] = field(default_factory=dict)  # of members that report theirs
 
     @property
     def outdated(self) -> set[str]:
         """The members that are known to have another charter than new actors get."""
-        return {name for name, one in self.charters.items() if one != self.place.charter}
+        return {name for name, one in self.configs.items() if one != self.place.config}
 
-    def aiming_at(self, charter: Charter) -> ObservedCluster:
-        return replace(self, place=replace(self.place, charter=charter))
+    def aiming_at(self, config: ClusterConfig) -> ObservedCluster:
+        return replace(self, place=replace(self.place, config=config))
 
     def member(self, name: str) -> MemberState:
         return next(one for one in self.members if one.name == name)
@@ -78,27 +78,27 @@ def observe(cluster: str) -> ObservedCluster:
     for name in answering:
         described[name]["runs"] = running.get(name, {}).get("runs", "")
     place = replace(place, view=fleet.merged(place.view, described.values()))
-    placement = placed(place.charter, place.view)
+    placement = placed(place.config, place.view)
     roles = dict.fromkeys(nodes, NODE) | dict.fromkeys(coordinators, COORDINATOR)
     expected = {member.name: NODE for member in placement.ring.members}
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
     for name in expected.keys() - roles.keys():
         described[name] = {"state": GONE}
     substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
-    members, charters = [], {}
+    members, configs = [], {}
     for name, role in (expected | roles).items():
         if name in described and (state := described[name]["state"]) != "removed":
             runs = {"runs": "", "machine": "", "encrypt": place.encrypt} | running.get(name, {})
             runs.pop("lasts", None)
             if own := described[name].get("charter"):
                 settings, revision = settings_from(own["settings"]), own["revision"]
-                charters[name] = replace(place.charter, settings=settings, revision=revision)
+                configs[name] = replace(place.config, settings=settings, revision=revision)
             members.append(MemberState(name, role, state, installed="", **runs))
     lasting = frozenset(name for name, one in running.items() if one["lasts"])
     moving = len(placement.under_way)
-    newest = max([place.charter, *charters.values()], key=lambda one: one.revision)
-    place, ordered = replace(place, charter=newest), in_order(members)
-    return ObservedCluster(place, moving, described, ordered, lasting, substitute, charters)
+    newest = max([place.config, *configs.values()], key=lambda one: one.revision)
+    place, ordered = replace(place, config=newest), in_order(members)
+    return ObservedCluster(place, moving, described, ordered, lasting, substitute, configs)
 
 
 def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
@@ -133,7 +133,7 @@ def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, st
 def old_clients(observed: ObservedCluster) -> list[str]:
     calls = {
         name: _run_at(handle, release_check.old_clients)
-        for name, handle in fleet.members(observed.place.charter.name).items()
+        for name, handle in fleet.members(observed.place.config.name).items()
         if observed.described.get(name, {}).get("state") == "up"
     }
     return sorted({host for one in replies(calls, ANSWER_S).values() for host in one["hosts"]})
@@ -155,7 +155,7 @@ def _run_at_each(
         calls = {}
         for place, one in first.items():
             with suppress(ClusterNotFoundError):  # it is just restarting
-                handle = fleet.find(observed.place.charter.name, one.role, one.name)
+                handle = fleet.find(observed.place.config.name, one.role, one.name)
                 calls[place] = _run_at(handle, *what(place[1]))
         results |= replies(calls, release_check.LOAD_S + ANSWER_S)
         waiting = [o for o in waiting if o not in first.values() and places[o.name] not in results]
@@ -222,7 +222,7 @@ def _pool(observed: ObservedCluster) -> tuple[str, ...]:
 
 def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> None:
     """Stop a member and trigger its restart with the installed code, without waiting for it."""
-    cluster = observed.place.charter.name
+    cluster = observed.place.config.name
     if member.state != GONE:
         handle = fleet.find(cluster, member.role, member.name)
         is_coordinator = member.role == COORDINATOR
@@ -233,7 +233,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
             return
         fleet.remove(cluster, member.role, [member.name])
     place = replace(observed.place, encrypt=encrypt)
-    ring = placed(place.charter, place.view).ring
+    ring = placed(place.config, place.view).ring
     host = "" if any(one.machine for one in ring.members) else place.host
     fleet.recreate(place, member.role, member.name, folder_of(observed), host)
 
@@ -247,7 +247,7 @@ def folder_of(observed: ObservedCluster) -> Path:
             1,
             0,
             "the upgrade cannot find the data directory of cluster"
-            f" {observed.place.charter.name!r}, because no storage node answers; check the nodes"
+            f" {observed.place.config.name!r}, because no storage node answers; check the nodes"
             " with `dynamo-ray status`",
         )
     return min(folders)

@@ -63,7 +63,7 @@ async def create(
         folder = await asyncio.to_thread(open_location, where, new=True)
         async with open_reader(session, credentials) as reader:
             stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
-            name = archive.unused_name(folder, reader.charter.name, stamp)
+            name = archive.unused_name(folder, reader.config.name, stamp)
             created_ms = runtime.wall_ms()
             new = await asyncio.to_thread(BackupWriter, folder, name)
             values = Values(session) if exact else None
@@ -123,7 +123,7 @@ class _BackupWriter:
         self.lost: set[int] = set()  # partitions whose exact keys are permanently lost
         self._reader, self._values = reader, values
         self._new, self._on_progress = new, on_progress
-        self._total = reader.charter.settings.partitions
+        self._total = reader.config.settings.partitions
         self._left = iter(range(self._total))
         self._done = self._keys = self._bytes = 0
         self._loop = asyncio.get_running_loop()
@@ -187,10 +187,10 @@ class _BackupWriter:
 
 
 def _origin(reader: Reader, created_ms: int, version: str) -> Origin:
-    charter, settings = reader.charter, reader.charter.settings
+    config, settings = reader.config, reader.config.settings
     return Origin(
-        charter.name,
-        charter.cluster_id.hex(),
+        config.name,
+        config.cluster_id.hex(),
         settings.n,
         settings.r,
         settings.w,

@@ -153,7 +153,7 @@ async def liveness_of(
     reader: Reader, values: Values, partition: int
 ) -> AsyncGenerator[dict[bytes, bool], None]:
     """Yield pages of a partition's exact keys, with True for a value and False for a tombstone."""
-    majority = reader.charter.settings.n // 2 + 1
+    majority = reader.config.settings.n // 2 + 1
     async for page in _summaries_of(reader, partition):
         latest = {key: max(known) for key, known in page.items()}
         # A value that only a minority has may be one whose tombstone a compaction has removed.
@@ -174,7 +174,7 @@ async def _summaries_of(
             lost.add(partition)
             return
         if isinstance(page, TooFewOwners):
-            copies = reader.charter.settings.n
+            copies = reader.config.settings.n
             answered, needed = copies - len(page.incomplete), copies // 2 + 1
             text = (
                 f"{answered} of {copies} owners listed their exact keys in partition {partition};"
@@ -193,6 +193,6 @@ async def scan_exact(
     session: Session, credentials: Credentials
 ) -> AsyncGenerator[list[bytes], None]:
     async with open_reader(session, credentials) as reader:
-        for partition in range(reader.charter.settings.partitions):
+        for partition in range(reader.config.settings.partitions):
             async for keys in keys_of(reader, partition):
                 yield keys

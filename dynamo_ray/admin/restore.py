@@ -33,7 +33,7 @@ from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import partition_of
@@ -71,15 +71,15 @@ TRANSIENT = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 class ClusterInternals(NamedTuple):
     """A running cluster's charter, view and secrets."""
 
-    charter: Charter
+    config: ClusterConfig
     view: View
     secrets: list[bytes]
 
 
 def peer_connections(cluster: ClusterInternals) -> NodeConnections:
     """Return a pool of connections to the cluster's nodes, using member credentials."""
-    credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
-    return NodeConnections(placed(cluster.charter, cluster.view), credentials, again_s=0)
+    credentials = peer_credentials(cluster.secrets[0], cluster.config.cluster_id)
+    return NodeConnections(placed(cluster.config, cluster.view), credentials, again_s=0)
 
 
 async def restore(
@@ -107,7 +107,7 @@ async def restore(
             " restored; use another backup",
             damaged,
         )
-    settings = cluster.charter.settings
+    settings = cluster.config.settings
     source = Source(folder, backup, prefix, settings.partitions)
     roots = await roots_in(source, overwrite)
     async with AsyncExitStack() as stack:

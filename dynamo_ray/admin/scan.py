@@ -19,10 +19,10 @@ from dynamo_ray.core.scan.partition_scan import (
     EpochMismatch,
     FetchView,
     Page,
+    PartitionScan,
     RequestPage,
     Rows,
-    Sweep,
-    SweepDone,
+    ScanDone,
 )
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
@@ -42,7 +42,7 @@ class Reader:
     # Later writes may or may not be included; there is no snapshot across keys.
 
     def __init__(self, session: Session, credentials: Credentials) -> None:
-        self.charter = session.charter
+        self.config = session.config
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
         self._nodes = NodeConnections(session.placement(), credentials, lambda: session.view)
         self._members: dict[bytes, Member] = {}
@@ -91,15 +91,15 @@ class Reader:
     async def _read(
         self, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Rows, None]:
-        machine = Sweep(*await self._owners_of(partition))
+        machine = PartitionScan(*await self._owners_of(partition))
         async for effect in self._run(machine, kind, partition, prefix):
-            if isinstance(effect, SweepDone):
+            if isinstance(effect, ScanDone):
                 self._check_complete(partition, effect)
             else:
                 yield effect
 
     async def _run(
-        self, machine: Sweep | ExactListing, kind: int, partition: int, prefix: bytes = b""
+        self, machine: PartitionScan | ExactListing, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Any, None]:
         effects: Sequence[Any] = machine.start()
         while True:
@@ -136,9 +136,9 @@ class Reader:
         await self._nodes.reach(nodes)
         return nodes[ring.copies :], nodes[: ring.copies], ring.epoch_of(partition)
 
-    def _check_complete(self, partition: int, swept: SweepDone) -> None:
+    def _check_complete(self, partition: int, swept: ScanDone) -> None:
         self.missing |= swept.missing
-        nodes, w = len(self._members), self.charter.settings.w
+        nodes, w = len(self._members), self.config.settings.w
         if len(swept.missing) >= w:
             answered, needed = nodes - len(swept.missing), nodes - w + 1
             text = (
@@ -156,7 +156,7 @@ class Reader:
             if not isinstance(answer, Refused) or answer.code not in UNSUPPORTED:
                 return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
             self._old.add(ask.node)
-        start = max(ask.after, key_before(prefix, self.charter.settings.limits.key_bytes))
+        start = max(ask.after, key_before(prefix, self.config.settings.limits.key_bytes))
         page = await self._page(Copy.KIND, partition, RequestPage(ask.node, start, ask.epoch))
         return trim_page(page, prefix) if isinstance(page, Page) else page
 
@@ -183,7 +183,7 @@ async def open_reader(session: Session, credentials: Credentials) -> AsyncIterat
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
     """Yield each key of the cluster once, in pages. Raises UnavailableError if W nodes fail."""
     async with open_reader(session, credentials) as reader:
-        for partition in range(reader.charter.settings.partitions):
+        for partition in range(reader.config.settings.partitions):
             async for keys in reader.keys(partition):
                 yield list(keys)
 

@@ -173,7 +173,7 @@ def status_from(
     placement: Placement, known: Mapping[str, dict[str, Any] | None]
 ) -> tuple[Status, Metrics]:
     """Build (cluster status, metrics by member name) from `known`, each member's status reply."""
-    charter, settings = placement.charter, placement.charter.settings
+    config, settings = placement.config, placement.config.settings
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
     answers = [answer for answer in known.values() if answer]
     suspecting = Counter(name for answer in answers for name in answer.get("suspected", {}))
@@ -189,8 +189,8 @@ def status_from(
         one.pop("following", None)
         coordinators.append({**one, "state": answer.get("state", "up")})
     status = Status(
-        charter.name,
-        charter.cluster_id.hex(),
+        config.name,
+        config.cluster_id.hex(),
         settings.n,
         settings.r,
         settings.w,

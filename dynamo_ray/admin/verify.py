@@ -19,10 +19,10 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
-    Descend,
-    Descended,
+    CompareSubtrees,
     Enumerate,
     Enumerated,
+    SubtreeDigests,
 )
 from dynamo_ray.core.repair.handover import MAX_CLOSED_MS
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, bucket_of, differing
@@ -107,7 +107,7 @@ class _Comparison:
     def _add_names(self, names: list[str], nodes: Iterable[bytes]) -> None:
         names += [name for node in nodes if (name := self._names[node]) not in names]
 
-    async def _ask(self, node: bytes, message: Compare | Descend | Enumerate) -> Any:
+    async def _ask(self, node: bytes, message: Compare | CompareSubtrees | Enumerate) -> Any:
         answer = await self._nodes.ask_owner(node, self.epoch, message)
         if is_epoch_mismatch(answer):
             self.parted.add(node)
@@ -126,11 +126,11 @@ class _Comparison:
             await asyncio.sleep(POLL_S)
 
     async def _buckets(self, nodes: Sequence[bytes], branches: Sequence[int]) -> set[int]:
-        message = Descend(self._partition, branches)
+        message = CompareSubtrees(self._partition, branches)
         replies = await asyncio.gather(*(self._ask(node, message) for node in nodes))
         size, digests = len(branches) * WIDTH, []
         for node, reply in zip(nodes, replies, strict=True):
-            if isinstance(reply, Descended) and len(reply.buckets) == size:
+            if isinstance(reply, SubtreeDigests) and len(reply.buckets) == size:
                 digests.append(reply.buckets)
             else:
                 self._add_names(self.unread, [node])

@@ -106,7 +106,7 @@ async def compare(
 ) -> VoteComparison:
     found = VoteComparison()
     async with open_reader(session, credentials) as reader:
-        settings = reader.charter.settings
+        settings = reader.config.settings
         for partition in range(settings.partitions) if partitions is None else partitions:
             async for page in reader.exact(partition, may_wait=False):
                 if page.incomplete:

@@ -646,7 +646,7 @@ def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_clo
     """Return the `repr` of a client, without a request."""
     parts = []
     with contextlib.suppress(ValueError):  # the charter has a newer format
-        parts += [repr(client.session.charter.name)] if client else []
+        parts += [repr(client.session.config.name)] if client else []
     parts += [f"codec={coding.codec.name!r}"] if coding.codec else []
     parts += ["closed"] if is_closed else [] if client else ["not yet connected"]
     return f"{kind}({', '.join(parts)})"

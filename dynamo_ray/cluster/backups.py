@@ -14,7 +14,7 @@ from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
 from dynamo_ray.admin.restore import restore as run_restore
 from dynamo_ray.admin.restore_selection import described, is_thread_or_set
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.connecting import Way, credentials_of, open_async
+from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.errors import BackupNotFoundError, WrongTypeError
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
 
 
-def back_up(way: Way, token: str, uri: str | os.PathLike[str], exact: bool) -> str:
+def back_up(way: ConnectArguments, token: str, uri: str | os.PathLike[str], exact: bool) -> str:
     place = _uri_of("uri", uri)
 
     async def create() -> backups.Backup:

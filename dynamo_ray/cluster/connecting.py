@@ -32,7 +32,7 @@ from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.running import only_cluster
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import (
@@ -71,7 +71,7 @@ TRANSPORTS = "wire", "ray"
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class ConnectArguments:
     """The arguments of `connect`, kept as plain values so that a client can be pickled."""
 
     name: str | None = None
@@ -156,7 +156,7 @@ async def connect_async(
     return (await open_async(way)).share().with_options(codec=chosen)
 
 
-def client_of(way: Way, lazily: bool = False) -> Client:
+def client_of(way: ConnectArguments, lazily: bool = False) -> Client:
     """Create a blocking client from `way`, the saved arguments of `connect`.
 
     With `lazily`, the client does not connect until its first request.
@@ -175,7 +175,7 @@ def client_of(way: Way, lazily: bool = False) -> Client:
     return Client(connected, (client_of, (way, True)), lazily, way.coordination == "client")
 
 
-async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
+async def open_async(way: ConnectArguments, members_only: bool = False) -> AsyncClient:
     """Create and connect an AsyncClient from `way`, the saved arguments of `connect`.
 
     With `members_only`, an answer from any member is enough, even if all coordinators are down.
@@ -183,12 +183,14 @@ async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
     return (await open_with_token(way, members_only))[0]
 
 
-async def open_with_token(way: Way, members_only: bool = False) -> tuple[AsyncClient, str]:
+async def open_with_token(
+    way: ConnectArguments, members_only: bool = False
+) -> tuple[AsyncClient, str]:
     session, location = await _connect_first(way, members_only)
     return _client(way, session), location.token
 
 
-def _client(way: Way, session: Session) -> AsyncClient:
+def _client(way: ConnectArguments, session: Session) -> AsyncClient:
     client = AsyncClient(session, way.resolver)
     return client.with_options(**dict(way.defaults)) if way.defaults else client
 
@@ -236,7 +238,7 @@ def connect_args(
     coordination: str,
     transport: str,
     defaults: dict[str, Any],
-) -> Way:
+) -> ConnectArguments:
     if name is not None and address is not None:
         raise BadRequestError(
             "connect takes a cluster's name or address=..., not both; omit one of them"
@@ -276,11 +278,13 @@ def connect_args(
             bool_of(option, value)
     joined = None if address is None else ",".join(parse_addresses(address))
     options = tuple(sorted(defaults.items()))
-    return Way(name, joined, token, resolver_of(resolver), coordination, transport, options)
+    return ConnectArguments(
+        name, joined, token, resolver_of(resolver), coordination, transport, options
+    )
 
 
 async def _connect_first(
-    way: Way, members_only: bool = False, known: Location | None = None
+    way: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
     """Connect to the first location of the cluster that answers; return (session, location)."""
     if way.transport == "ray" and parents_ray():
@@ -320,7 +324,7 @@ async def _connect_first(
     raise problem
 
 
-async def _session(way: Way, location: Location, members_only: bool) -> Session:
+async def _session(way: ConnectArguments, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
         raise ClusterNotFoundError(
@@ -350,8 +354,8 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
 async def _embedded(location: Location) -> EmbeddedChannel:
     from dynamo_ray.server.coordinator.embedded import embedded_channel
 
-    charter, view = charter_from(location.details["charter"]), view_from(location.details["view"])
-    return await embedded_channel(charter, location.details["secrets"], view)
+    config, view = config_from(location.details["charter"]), view_from(location.details["view"])
+    return await embedded_channel(config, location.details["secrets"], view)
 
 
 @dataclass(frozen=True, slots=True)
@@ -362,7 +366,9 @@ class Location:
     details: dict[str, Any] = field(default_factory=dict, repr=False)  # Ray's reply, if queried
 
 
-def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
+def locations_of(
+    way: ConnectArguments, remembered: bool = True, by_ray: bool = True
+) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
     `way` holds the arguments of `connect`. `remembered` allows cached locations, and `by_ray` a
@@ -416,14 +422,14 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
     return details
 
 
-def with_address(way: Way) -> Way:
+def with_address(way: ConnectArguments) -> ConnectArguments:
     """Look up the cluster by name, and add its address and token to the `connect` arguments."""
     location = next(locations_of(way, remembered=False))
     return replace(way, address=",".join(location.addresses), token=location.token)
 
 
 class _Finder:
-    def __init__(self, way: Way, token: str) -> None:
+    def __init__(self, way: ConnectArguments, token: str) -> None:
         self._way = way
         self._token = token
         self._next_query_at = 0.0

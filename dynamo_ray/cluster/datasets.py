@@ -43,7 +43,7 @@ from dynamo_ray.client.bulk_write import (
 from dynamo_ray.client.options import PutOptions
 from dynamo_ray.client.results import shown_at
 from dynamo_ray.cluster.connecting import (
-    Way,
+    ConnectArguments,
     connect_args,
     credentials_of,
     iterate,
@@ -85,7 +85,7 @@ BYTES = frozenset(("binary", "large_binary", "binary_view", "fixed_size_binary")
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    way: Way
+    way: ConnectArguments
     siblings: str | Callable[..., Any]
     codec: AnyCodec | None
     prefix: bytes = b""
@@ -105,7 +105,7 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Writing:
-    way: Way
+    way: ConnectArguments
     columns: tuple[str, str]
     codec: AnyCodec | None
     options: WriteOptions
@@ -384,15 +384,15 @@ def _is_wrong_type(kind: Any, wanted: frozenset[str]) -> bool:
 
 def reachable_way(
     cluster: str | None, address: str | Sequence[str] | None, token: str | None
-) -> Way:
+) -> ConnectArguments:
     way = connect_args(cluster, address, token, None, "server", "wire", {})
     return with_address(way) if way.address is None else way
 
 
-async def _partitions(way: Way) -> int:
+async def _partitions(way: ConnectArguments) -> int:
     client = await open_async(way, members_only=True)
     try:
-        return client.session.charter.settings.partitions
+        return client.session.config.settings.partitions
     finally:
         await client.close(0)
 

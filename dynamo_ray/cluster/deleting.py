@@ -23,7 +23,7 @@ from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.directory import delete_record, keep_deleting, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import (
@@ -52,7 +52,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 @dataclass(frozen=True, slots=True)
 class StoppedCluster:
-    charter: Charter
+    config: ClusterConfig
     folder: Path
     machines: tuple[str, ...]
     spread: bool = False
@@ -80,7 +80,7 @@ def delete_cluster(
         else:
             check_free(stopped.folder)
             names = [node.name for node in node_folders(stopped.folder)]
-            delete_nodes(stopped.folder, stopped.charter.cluster_id, names)
+            delete_nodes(stopped.folder, stopped.config.cluster_id, names)
         delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
@@ -102,27 +102,27 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
     stored = read_stored(folder)
     if stored is None:
         raise ClusterNotFoundError(missing(name, f"there is no cluster {name!r} in {folder}"))
-    charter = stored.charter
-    if charter.name != name:
+    config = stored.config
+    if config.name != name:
         raise DataDirectoryError(
-            f"{folder} belongs to cluster {charter.name!r}, not to {name!r}; check the cluster's"
+            f"{folder} belongs to cluster {config.name!r}, not to {name!r}; check the cluster's"
             " name and its data directory"
         )
-    machines = {member.machine for member in charter.members if member.machine}
-    return StoppedCluster(charter, folder, tuple(sorted(machines)), stored.spread)
+    machines = {member.machine for member in config.members if member.machine}
+    return StoppedCluster(config, folder, tuple(sorted(machines)), stored.spread)
 
 
 def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> None:
     if not ray_selection.is_chosen(ray_address):
         raise BadRequestError(
-            f"the data of cluster {stopped.charter.name!r} is on the machines"
+            f"the data of cluster {stopped.config.name!r} is on the machines"
             f" {', '.join(stopped.machines)} and can be deleted only through Ray; give the address"
             " of the Ray cluster that has these machines, for example in RAY_ADDRESS"
         )
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
-    folder, cluster_id, do_on = stopped.folder, stopped.charter.cluster_id, placement.do_on
+    folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, placement.do_on
     placement.forget_disks(str(folder))
     found = placement.named_disks(str(folder)) if stopped.spread else placement.machines()
     views = {one.name: do_on(one.name, own_views, folder, cluster_id) for one in found}
@@ -149,14 +149,14 @@ def _nodes_by_machine(
         return {**nodes, **stored.deleting}
     # The ring knows which of the first machines have left, and which were added.
     view = reduce(merge_views, map(view_from, chain(*views.values())), View())
-    for node in placed(stopped.charter, view).ring.members:
+    for node in placed(stopped.config, view).ring.members:
         nodes.setdefault(node.machine, []).append(node.name)
     return {**nodes}
 
 
 def _save_progress(stopped: StoppedCluster, left: dict[str, list[str] | None]) -> None:
     with suppress(DataDirectoryError):  # a full disk must not prevent a deletion
-        keep_deleting(stopped.folder, stopped.charter.cluster_id, left)
+        keep_deleting(stopped.folder, stopped.config.cluster_id, left)
 
 
 def own_views(folder: Path, cluster_id: bytes) -> list[Any]:

@@ -28,7 +28,12 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
-from dynamo_ray.core.membership.cluster_config import FORMAT, Charter, CharterError, charter_from
+from dynamo_ray.core.membership.cluster_config import (
+    FORMAT,
+    ClusterConfig,
+    ClusterConfigError,
+    config_from,
+)
 from dynamo_ray.core.membership.following import REPLACE_AFTER_S
 from dynamo_ray.core.membership.machines import (
     CORES,
@@ -58,7 +63,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
     WrongTypeError,
 )
-from dynamo_ray.profiles.files import CHARTER_FILE, load_profile, write_private
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, write_private
 from dynamo_ray.server.host import MemoryBudget, cores
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.identity import PATH as IDENTITY
@@ -72,7 +77,7 @@ from dynamo_ray.wire.keys import SECRET_BYTES
 
 # A second copy of the keys that older releases drop when they rewrite CLUSTER.json. With this name,
 # they still regard the directory as empty after they have deleted the cluster.
-KEPT_FILE, KEPT_KEYS = f".{CHARTER_FILE}.kept", ("spread", "follow_machines")
+KEPT_FILE, KEPT_KEYS = f".{CONFIG_FILE}.kept", ("spread", "follow_machines")
 NODES = 5
 UNDO_S = 3.0
 MIN_MEMORY = 128 * 2**20
@@ -136,7 +141,7 @@ class StartArguments:
         nodes = usual if self.nodes is None else max(1, self.nodes)
         return int(self.settings.get("n", min(usual, nodes)))
 
-    def charter(self, name: str) -> Charter:
+    def config(self, name: str) -> ClusterConfig:
         """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
         usual, copies = Settings(), self.copies
         quorums = {"n": copies, "r": min(usual.r, copies), "w": min(usual.w, copies)}
@@ -167,7 +172,7 @@ class StartArguments:
                 zip(places, self.weights or [1] * count, strict=True), 1
             )
         )
-        return Charter(os.urandom(16), name, settings, members, per_machine)
+        return ClusterConfig(os.urandom(16), name, settings, members, per_machine)
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
         """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
@@ -199,50 +204,50 @@ class StartArguments:
             )
         return [(zone, "") for zone in self._zones(count)]
 
-    def check(self, charter: Charter) -> None:
+    def check(self, config: ClusterConfig) -> None:
         """Raise SettingsError if an argument differs from the charter of a running cluster."""
-        self._check_fixed(charter)
-        changes = differences(charter.settings, changed(charter.settings, self.settings))
+        self._check_fixed(config)
+        changes = differences(config.settings, changed(config.settings, self.settings))
         for name in sorted(changes.keys() & flat(self.settings).keys()):
             actual, given = changes[name]
             raise SettingsError(
-                f"cluster {charter.name!r} runs with {name}={actual}, not {given}; omit the option,"
+                f"cluster {config.name!r} runs with {name}={actual}, not {given}; omit the option,"
                 f" or change it without downtime: `dynamo-ray settings {name}={given}`"
             )
 
-    def applied_to(self, charter: Charter) -> Charter:
+    def applied_to(self, config: ClusterConfig) -> ClusterConfig:
         """Return the charter with which a stopped cluster starts. Raises SettingsError."""
-        self._check_fixed(charter)
-        settings = changed(charter.settings, self.settings)
+        self._check_fixed(config)
+        settings = changed(config.settings, self.settings)
         # The arguments may come from a script that is older than the last change.
-        if weaker := "; ".join(weakenings(charter.settings, settings)):
+        if weaker := "; ".join(weakenings(config.settings, settings)):
             raise SettingsError(
-                f"{weaker}; start cluster {charter.name!r} without that option, and if you do want"
+                f"{weaker}; start cluster {config.name!r} without that option, and if you do want"
                 " the change, make it with `dynamo-ray settings --force`"
             )
-        return charter.with_settings(settings)
+        return config.with_settings(settings)
 
-    def _check_fixed(self, charter: Charter) -> None:
+    def _check_fixed(self, config: ClusterConfig) -> None:
         if self.follow_machines:
-            check_can_follow(charter)
-        if self.spread and not any(member.machine for member in charter.members):
+            check_can_follow(config)
+        if self.spread and not any(member.machine for member in config.members):
             raise SettingsError(
-                f"cluster {charter.name!r} was created on one machine, and this cannot be changed;"
+                f"cluster {config.name!r} was created on one machine, and this cannot be changed;"
                 " omit --spread, or restore a backup into a new cluster"
             )
-        for what, given, actual in self._pairs(charter):
+        for what, given, actual in self._pairs(config):
             if given != actual:
                 raise SettingsError(
-                    f"cluster {charter.name!r} was created with {what}={actual}, not {given}, and"
+                    f"cluster {config.name!r} was created with {what}={actual}, not {given}, and"
                     " this cannot be changed; omit the option, or create another cluster"
                 )
 
-    def _pairs(self, charter: Charter) -> Iterator[tuple[str, Any, Any]]:
-        members = charter.members
+    def _pairs(self, config: ClusterConfig) -> Iterator[tuple[str, Any, Any]]:
+        members = config.members
         if self.nodes is not None:
             yield "nodes", self.nodes, len(members)
         per_machine = str(self.nodes_per_machine or "")
-        if per_machine not in ("", charter.nodes_per_machine):  # "cores" was resolved at creation
+        if per_machine not in ("", config.nodes_per_machine):  # "cores" was resolved at creation
             counts = sorted({*Counter(member.machine for member in members).values()})
             yield "nodes_per_machine", per_machine, " and ".join(map(str, counts))
         if self.zones:
@@ -251,7 +256,7 @@ class StartArguments:
             yield "weights", list(self.weights), [member.weight for member in members]
         for name, given in self.settings.items():
             if name in FIXED:
-                yield name, given, getattr(charter.settings, name)
+                yield name, given, getattr(config.settings, name)
 
     def encrypted(self, before: str) -> str:
         return encryption_mode(self.encrypt) if self.encrypt else before
@@ -288,7 +293,7 @@ class StartArguments:
 @dataclass(frozen=True, slots=True)
 class StoredCluster:
     folder: Path
-    charter: Charter
+    config: ClusterConfig
     secrets: list[bytes]
     is_new: bool  # this call of `start` created the cluster
     node_memory: str = ""  # "" means the default (server/host.py)
@@ -301,7 +306,7 @@ class StoredCluster:
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
-        return placed(self.charter, reduce(merge_views, views, View()))
+        return placed(self.config, reduce(merge_views, views, View()))
 
 
 def check_encrypt(given: str) -> None:
@@ -342,8 +347,8 @@ def plain_following(given: object) -> float | None:
     return seconds
 
 
-def check_can_follow(charter: Charter) -> None:
-    if not any(member.machine for member in charter.members):
+def check_can_follow(config: ClusterConfig) -> None:
+    if not any(member.machine for member in config.members):
         raise SettingsError(CANNOT_FOLLOW)
 
 
@@ -393,7 +398,7 @@ def views_in(folder: Path) -> list[Any]:
     return reduce(merge_views, (read_view(p.parent) or View() for p in paths), View()).to_rows()
 
 
-def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter | None:
+def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterConfig | None:
     """Check that a cluster can start in `folder`. Return its charter, or None if it would be new.
 
     Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
@@ -407,20 +412,20 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
         if _holds_other_files(folder):
             raise DataDirectoryError(
-                f"{folder} is not empty and holds no {CHARTER_FILE}, so it is not a cluster's"
+                f"{folder} is not empty and holds no {CONFIG_FILE}, so it is not a cluster's"
                 " directory; choose another data directory"
             )
-        arguments.charter(name)
+        arguments.config(name)
         return None
-    charter = arguments.applied_to(stored.charter)
-    for member in charter.members:
+    config = arguments.applied_to(stored.config)
+    for member in config.members:
         try:
             check_ownership(
-                folder / member.name, charter.cluster_id, member.node, charter.settings.partitions
+                folder / member.name, config.cluster_id, member.node, config.settings.partitions
             )
         except (StorageError, OSError) as error:
             raise DataDirectoryError(str(error)) from error
-    return charter
+    return config
 
 
 def check_writable(folder: Path) -> None:
@@ -449,29 +454,29 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     """
     check_start(folder, name, arguments)
     if (stored := read_stored(folder, name)) is not None:
-        charter = arguments.applied_to(stored.charter)
-        for setting, values in differences(stored.charter.settings, charter.settings).items():
+        config = arguments.applied_to(stored.config)
+        for setting, values in differences(stored.config.settings, config.settings).items():
             _log.warning("%s changes from %s to %s", setting, *values)
-        stored = replace(stored, charter=charter)
+        stored = replace(stored, config=config)
         save_defaults(stored)  # before any member uses the new settings
         memory = arguments.node_memory or stored.node_memory
         encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
         return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
-    charter, secret = arguments.charter(name), secrets.token_bytes(SECRET_BYTES)
+    config, secret = arguments.config(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
-    created = StoredCluster(folder, charter, [secret], True, memory, encrypt, arguments.redis(None))
+    created = StoredCluster(folder, config, [secret], True, memory, encrypt, arguments.redis(None))
     created = replace(created, spread=arguments.spread)
     if _write(created, overwrite=False):
         return created
-    stored = _read(folder / CHARTER_FILE, name)
-    arguments.check(stored.charter)
+    stored = _read(folder / CONFIG_FILE, name)
+    arguments.check(stored.config)
     return stored
 
 
 def save_defaults(started: StoredCluster) -> None:
     """Save the settings that can change in CLUSTER.json, as the defaults for the next start."""
-    saved = _read(started.folder / CHARTER_FILE)
-    if (saved.charter, _defaults(saved)) != (started.charter, _defaults(started)):
+    saved = _read(started.folder / CONFIG_FILE)
+    if (saved.config, _defaults(saved)) != (started.config, _defaults(started)):
         _write(started)
 
 
@@ -480,8 +485,8 @@ def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     return {name: getattr(cluster, name) for name in names}
 
 
-def keep_charter(folder: Path, charter: Charter) -> bool:
-    return _keep(folder, charter.cluster_id, charter=charter)
+def keep_config(folder: Path, config: ClusterConfig) -> bool:
+    return _keep(folder, config.cluster_id, config=config)
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
@@ -503,7 +508,7 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
     """Save defaults for the next start. Return False if `folder` does not hold this cluster."""
     stored = read_stored(folder)
-    if stored is None or stored.charter.cluster_id != cluster_id:
+    if stored is None or stored.config.cluster_id != cluster_id:
         return False
     save_defaults(replace(stored, **defaults))
     return True
@@ -511,7 +516,7 @@ def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
 
 def read_stored(folder: Path, name: str = "") -> StoredCluster | None:
     """Return the cluster settings and secrets saved in `folder`, or None if there are none."""
-    path = folder / CHARTER_FILE
+    path = folder / CONFIG_FILE
     return _read(path, name) if _exists(path) else None
 
 
@@ -552,7 +557,7 @@ def absent_nodes(
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
-    name = placement.charter.name
+    name = placement.config.name
     if not homes and len(machines) > 1:
         raise SettingsError(
             f"cluster {name!r} was created on one machine without the Ray label {MACHINE}, so its"
@@ -588,7 +593,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     if not created.is_new:
         return
     folders: dict[str, list[Path]] = {}
-    for member in created.charter.members:
+    for member in created.config.members:
         folders.setdefault(member.machine, []).append(created.folder / member.name)
     if any(do_on(machine, are_kept, nodes) for machine, nodes in folders.items()):
         return
@@ -600,7 +605,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
 
 
 def delete_record(folder: Path) -> None:
-    for name in (KEPT_FILE, CHARTER_FILE):
+    for name in (KEPT_FILE, CONFIG_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
@@ -673,30 +678,30 @@ def _holds_other_files(folder: Path) -> bool:
     try:
         # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
         names = {file.name for file in folder.iterdir()} - {NAME_FILE}
-        is_empty = all(name.startswith(f".{CHARTER_FILE}.") for name in names)
+        is_empty = all(name.startswith(f".{CONFIG_FILE}.") for name in names)
     except OSError as error:
         raise DataDirectoryError(
             f"the data directory {folder} cannot be read ({error.strerror}); check its permissions"
         ) from error
-    return not is_empty and not _exists(folder / CHARTER_FILE)
+    return not is_empty and not _exists(folder / CONFIG_FILE)
 
 
 def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
     """Write CLUSTER.json durably. Return False if it exists and `overwrite` is false."""
     # New fields come last; older releases ignore them.
     content = {
-        **cluster.charter.to_dict(),
+        **cluster.config.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
         **{name: value for name, value in _defaults(cluster).items() if value},
         **({"spread": True} if cluster.spread else {}),
     }
-    path = cluster.folder / CHARTER_FILE
+    path = cluster.folder / CONFIG_FILE
     try:
         is_written = write_private(path, json.dumps(content, indent=1), overwrite)
         kept = {key: content[key] for key in KEPT_KEYS if key in content}
         copy = cluster.folder / KEPT_FILE
         if is_written and (kept or copy.exists()):
-            write_private(copy, json.dumps({cluster.charter.cluster_id.hex(): kept}))
+            write_private(copy, json.dumps({cluster.config.cluster_id.hex(): kept}))
         descriptor = os.open(cluster.folder, os.O_RDONLY)
         try:
             os.fsync(descriptor)  # makes the file's name durable, too
@@ -719,26 +724,26 @@ def _read(path: Path, name: str = "") -> StoredCluster:
                 f"{path} was written in format {version}, but this release reads only up to"
                 f" {FORMAT}; start the cluster with a newer release"
             )
-        charter, known = charter_from(content), [*map(bytes.fromhex, content["secrets"])]
-        if name and charter.name != name:
+        config, known = config_from(content), [*map(bytes.fromhex, content["secrets"])]
+        if name and config.name != name:
             raise DataDirectoryError(
-                f"{path.parent} belongs to cluster {charter.name!r}; choose another data directory"
+                f"{path.parent} belongs to cluster {config.name!r}; choose another data directory"
             )
         memory, encrypt = str(content.get("node_memory", "")), str(content.get("encrypt", ""))
         port = plain_port(content.get("redis_port"))
         with suppress(OSError, ValueError, KeyError, TypeError):  # the copy is optional
             kept = json.loads((path.parent / KEPT_FILE).read_text())
-            content = kept[charter.cluster_id.hex()] | content
-        machines = {member.machine for member in charter.members} - {""}
+            content = kept[config.cluster_id.hex()] | content
+        machines = {member.machine for member in config.members} - {""}
         spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
         follow = plain_following(content.get("follow_machines")) or 0.0
         deleting = dict(content.get("deleting", {}))
         return StoredCluster(
-            path.parent, charter, known, False, memory, encrypt, port, spread, follow, deleting
+            path.parent, config, known, False, memory, encrypt, port, spread, follow, deleting
         )
     except DataDirectoryError:
         raise
-    except (OSError, ValueError, KeyError, TypeError, CharterError) as error:
+    except (OSError, ValueError, KeyError, TypeError, ClusterConfigError) as error:
         raise DataDirectoryError(
             f"the cluster's settings file {path} cannot be read ({error}); restore it from a copy,"
             " or choose another data directory"

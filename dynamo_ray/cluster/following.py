@@ -14,7 +14,7 @@ from pathlib import Path
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.errors import BadRequestError, DataDirectoryError
-from dynamo_ray.profiles.files import CHARTER_FILE, load_profile
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
 
 _log = logging.getLogger("dynamo_ray.start")
 
@@ -26,7 +26,7 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
-    is_off = stored.follow_machines and read_setting(stored.charter.cluster_id) == 0
+    is_off = stored.follow_machines and read_setting(stored.config.cluster_id) == 0
     return replace(stored, follow_machines=0.0) if is_off else stored
 
 
@@ -34,8 +34,8 @@ def publish(stored: StoredCluster) -> None:
     """Pass the setting of a starting cluster to Ray."""
     from dynamo_ray.actors.following_store import read_setting, write_setting
 
-    if stored.follow_machines or read_setting(stored.charter.cluster_id):
-        write_setting(stored.charter.cluster_id, stored.follow_machines)
+    if stored.follow_machines or read_setting(stored.config.cluster_id):
+        write_setting(stored.config.cluster_id, stored.follow_machines)
 
 
 def change(cluster: str, replace_after_s: float) -> None:
@@ -45,24 +45,24 @@ def change(cluster: str, replace_after_s: float) -> None:
 
     info, nodes = fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
-        directory.check_can_follow(info.charter)
+        directory.check_can_follow(info.config)
         pool = fleet.describe(fleet.members(cluster, fleet.COORDINATOR), fleet.POLL_S)
         if not any("following" in one for one in pool.values()):
             raise BadRequestError(
                 f"no coordinator of cluster {cluster!r} that answers can follow Ray's machines; run"
                 " `dynamo-ray upgrade`, and try again"
             )
-    write_setting(info.charter.cluster_id, replace_after_s)
+    write_setting(info.config.cluster_id, replace_after_s)
     folders = {*fleet.data_dirs(nodes)}
     if (profile := load_profile(cluster)) and profile.data_dir:
         folders.add(Path(profile.data_dir))
     for folder in sorted(folders):
-        arguments = folder, info.charter.cluster_id, replace_after_s
+        arguments = folder, info.config.cluster_id, replace_after_s
         with suppress(DataDirectoryError):
             if directory.keep_following(*arguments):
                 return
         if any(placement.do_on_each(directory.keep_following, *arguments)):
             return
     _log.warning(
-        "the change was not saved in %s; repeat --follow-machines at the next start", CHARTER_FILE
+        "the change was not saved in %s; repeat --follow-machines at the next start", CONFIG_FILE
     )

@@ -26,7 +26,7 @@ from dynamo_ray.client.options import ClientOptions, T, TypedCodec
 from dynamo_ray.cluster import backups, directory, following
 from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
-    Way,
+    ConnectArguments,
     client_of,
     credentials_of,
     iterate,
@@ -37,7 +37,7 @@ from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, kill_error, only_cluster
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
@@ -71,14 +71,14 @@ class Cluster(NodeChanges):
 
     def __init__(
         self,
-        charter: Charter,
+        charter: ClusterConfig,
         addresses: Sequence[str],
         token: str,
         data_dir: str = "",
         node_memory: str = "",
         encrypt: str = "",
     ) -> None:
-        self.charter = charter
+        self.config = charter
         self.name = charter.name
         self.addresses = list(addresses)
         self.token = token
@@ -86,6 +86,11 @@ class Cluster(NodeChanges):
         self.node_memory = node_memory
         self.encrypt = encrypt
         self._owns_ray = self._is_stopped = False
+
+    @property
+    def charter(self) -> ClusterConfig:
+        """The cluster's id, name, settings and first nodes. The same as `config`."""
+        return self.config
 
     @overload
     def connect(self, *, codec: None = None, **options: Unpack[ClientOptions]) -> Client[bytes]: ...
@@ -148,7 +153,7 @@ class Cluster(NodeChanges):
         overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)
         start = key_bytes(prefix)
         found = internals(self.name)
-        if found.charter.cluster_id != self.charter.cluster_id:
+        if found.config.cluster_id != self.config.cluster_id:
             raise ClusterNotFoundError(
                 f"the name {self.name!r} now belongs to another cluster; attach to it again"
             )
@@ -203,11 +208,11 @@ class Cluster(NodeChanges):
         plan = pool.plan(place, names or [*fleet.default_homes(place)])
         if dry_run:
             return plan
-        has_machines = any(member.machine for member in place.charter.members)
+        has_machines = any(member.machine for member in place.config.members)
         _check_no_host(host, has_machines)
-        pool_setting.set_automatic(place.charter.cluster_id, has_machines and not names)
+        pool_setting.set_automatic(place.config.cluster_id, has_machines and not names)
         self.addresses = pool.scale(place, plan, host or place.host).addresses
-        files.save_addresses(self.name, self.charter.cluster_id, self.addresses)
+        files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan
 
     def redis_url(self) -> str:
@@ -429,13 +434,13 @@ def _start(
     directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     _name_disks(name, arguments, folder)
     stored = directory.create_or_read(folder, name, arguments)
-    used = {member.machine for member in stored.charter.members}
+    used = {member.machine for member in stored.config.members}
     machines = [one for one in machines if one.name in used or not one.is_new]
     stored = following.to_start_with(redis.to_start_with(stored, arguments), arguments)
     address = fleet.ray_address()
     profile = files.Profile(
         name,
-        stored.charter.cluster_id.hex(),
+        stored.config.cluster_id.hex(),
         addresses=[],
         token="",
         data_dir=str(folder.absolute()),
@@ -467,7 +472,7 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
     cluster = attach(name)
-    arguments.check(cluster.charter)
+    arguments.check(cluster.config)
     arguments.check_running(name, cluster.node_memory, cluster.encrypt)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
@@ -506,7 +511,7 @@ def attach(
             " write, use `connect` instead"
         ) from error
     return Cluster(
-        place.charter,
+        place.config,
         place.addresses,
         place.token,
         node_memory=place.node_memory,
@@ -562,8 +567,10 @@ def client_at(addresses: Sequence[str], token: str, **defaults: Any) -> Client:
     return client_of(_way(addresses, token, **defaults))
 
 
-def _way(addresses: Sequence[str], token: str, **defaults: Any) -> Way:
-    return Way(address=",".join(addresses), token=token, defaults=tuple(sorted(defaults.items())))
+def _way(addresses: Sequence[str], token: str, **defaults: Any) -> ConnectArguments:
+    return ConnectArguments(
+        address=",".join(addresses), token=token, defaults=tuple(sorted(defaults.items()))
+    )
 
 
 def _pool(count: int | str) -> tuple[str, ...]:
@@ -601,7 +608,7 @@ def _name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
     if any(one.is_new for one in arguments.machines):
         directory.check_start(folder, name, arguments)
         directory.check_writable(folder)
-        used = {member.machine for member in arguments.charter(name).members}
+        used = {member.machine for member in arguments.config(name).members}
         chosen = [one for one in arguments.machines if one.name in used]
         placement.name_disks(str(folder.absolute()), chosen)
 
@@ -642,7 +649,7 @@ def _check_no_host(host: str | None, has_machines: bool) -> None:
 def _undo(stored: StoredCluster) -> None:
     from dynamo_ray.actors import fleet, placement
 
-    name = stored.charter.name
+    name = stored.config.name
     with suppress(DynamoError):
         directory.undo(stored, placement.do_on)
         if not fleet.member_names(name, fleet.NODE):  # `stop` needs the record if nodes remain
@@ -654,13 +661,13 @@ def _launch(
 ) -> Cluster:
     from dynamo_ray.actors import fleet, placement, pool, pool_setting
 
-    charter, folder = stored.charter, stored.folder.absolute()
+    config, folder = stored.config, stored.folder.absolute()
     machine_names = [machine.name for machine in machines] or [""]
     present = stored.placement(machine_names, placement.do_on)
     absent = directory.absent_nodes(present, machines, fleet.ray_address(), stored.spread)
     spread_dir = str(folder) if stored.spread else ""
     place = fleet.ClusterInfo(
-        charter, present.view, stored.secrets, stored.node_memory, stored.encrypt, spread_dir
+        config, present.view, stored.secrets, stored.node_memory, stored.encrypt, spread_dir
     )
     homes = dict.fromkeys(names, "") or fleet.default_homes(place)
     nodes: dict[str, Any] = {}
@@ -679,10 +686,10 @@ def _launch(
         fleet.send_view(list(up.values()), view)
         redis.publish(stored)
         following.publish(stored)
-        pool_setting.set_automatic(charter.cluster_id, False)  # until the pool is complete
+        pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
-        if not names and any(member.machine for member in charter.members):
-            pool_setting.set_automatic(charter.cluster_id, True)
+        if not names and any(member.machine for member in config.members):
+            pool_setting.set_automatic(config.cluster_id, True)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
         redis.wait_until_open(stored)
@@ -692,7 +699,7 @@ def _launch(
         raise
     place = replace(place, view=view)
     return Cluster(
-        charter, place.addresses, place.token, str(folder), place.node_memory, place.encrypt
+        config, place.addresses, place.token, str(folder), place.node_memory, place.encrypt
     )
 
 
@@ -702,4 +709,4 @@ def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
 
     fleet.attach_ray(ray_address)
     place = fleet.locate(name)
-    return ClusterInternals(place.charter, place.view, place.secrets)
+    return ClusterInternals(place.config, place.view, place.secrets)

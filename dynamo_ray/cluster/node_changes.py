@@ -22,7 +22,7 @@ from dynamo_ray.cluster.directory import plain_settings
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.reconfiguring import Restart
 from dynamo_ray.cluster.upgrading import Upgrade
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import removal_by_operator
 from dynamo_ray.core.membership.following_checks import holds_nothing
@@ -65,7 +65,7 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
     from dynamo_ray.actors import fleet
 
     place, described = fleet.survey(name)
-    placement = placed(place.charter, place.view)
+    placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
     moving = {node: one for node, one in giving.items() if one["left"] or one["step"]}
     keys, size = (sum(one[what] for one in giving.values()) for what in ("keys", "bytes"))
@@ -185,14 +185,14 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
         return None
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
-    present = presence.machines_for_node(fleet.locate(placement.charter.name), staying)
+    present = presence.machines_for_node(fleet.locate(placement.config.name), staying)
     if not present:
         raise BadRequestError(
-            f"cannot add a node to cluster {placement.charter.name!r}, because no machine that can"
+            f"cannot add a node to cluster {placement.config.name!r}, because no machine that can"
             " hold its data answers; check that Ray is running on the machines"
             " (docs/machines.md)"
         )
-    by_cores = placement.charter.nodes_per_machine == CORES
+    by_cores = placement.config.nodes_per_machine == CORES
     if replaced is None:
         return least_loaded(present, used, by_cores)
     return machine_for_replacement(placement.ring, replaced, present, by_cores)
@@ -220,7 +220,7 @@ def _adjust_pool(name: str) -> None:
 
     try:
         if info := pool.reconcile(name):
-            files.save_addresses(name, info.charter.cluster_id, info.addresses)
+            files.save_addresses(name, info.config.cluster_id, info.addresses)
     except UnavailableError as error:  # the other coordinators serve, so the change can go on
         _warn(f"a coordinator did not start ({error}); the cluster keeps trying")
 
@@ -292,7 +292,7 @@ def _checked(
 ) -> Plan:
     states = {name: one["state"] for name, one in described.items()}
     plan = planner(placement.ring, states)
-    node_plans.check_safety(plan, states, placement.charter.settings.w, forced)
+    node_plans.check_safety(plan, states, placement.config.settings.w, forced)
     return plan
 
 
@@ -310,7 +310,7 @@ class NodeChanges:
 
     name: str
     encrypt: str
-    charter: Charter
+    config: ClusterConfig
 
     def add_node(
         self,
@@ -501,5 +501,5 @@ class NodeChanges:
         given = plain_settings({name: one for name, one in values.items() if one is not None})
         force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
         plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
-        self.charter = fleet.locate(self.name).charter
+        self.config = fleet.locate(self.name).config
         return plan

@@ -204,7 +204,7 @@ def name_for(node: str | None, placement: Placement, left: Collection[str]) -> s
     """
     present = {member.name for member in placement.ring.members}
     if node is None:
-        names = [*present, *left, *(member.name for member in placement.charter.members)]
+        names = [*present, *left, *(member.name for member in placement.config.members)]
         numbers = [int(name[1:]) for name in names if name[:1] == "n" and name[1:].isdecimal()]
         return f"n{max(numbers, default=0) + 1}"
     check_name(node)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import read_stored
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
@@ -52,7 +52,7 @@ from dynamo_ray.storage.voted import has_voted
 @dataclass(frozen=True, slots=True)
 class NodeDir:
     folder: Path
-    charter: Charter | None = None
+    config: ClusterConfig | None = None
     member: Member | None = None
 
     @property
@@ -60,7 +60,7 @@ class NodeDir:
         return self.folder.is_dir()
 
     def names(self) -> dict[bytes, str]:
-        members = self.charter.members if self.charter is not None else ()
+        members = self.config.members if self.config is not None else ()
         return {member.node: member.name for member in members}
 
 
@@ -121,16 +121,16 @@ def node_dirs(folder: Path) -> list[NodeDir]:
             f"{folder} is not a directory; give the data directory of a node or a cluster"
         )
     if _holds_node(folder):
-        charter = _charter_in(folder.absolute().parent)
-        return [_node_dir(folder, charter)]
-    charter = _charter_in(folder)
-    names = {member.name for member in charter.members} if charter is not None else set()
+        config = _config_in(folder.absolute().parent)
+        return [_node_dir(folder, config)]
+    config = _config_in(folder)
+    names = {member.name for member in config.members} if config is not None else set()
     names |= {one.name for one in folder.iterdir() if one.is_dir() and _holds_node(one)}
     if not names:
         raise BadRequestError(
             f"{folder} holds no storage node's data; give the data directory of a node or a cluster"
         )
-    return [_node_dir(folder / name, charter) for name in sorted(names)]
+    return [_node_dir(folder / name, config) for name in sorted(names)]
 
 
 def inspect(place: NodeDir) -> DirectorySummary:
@@ -245,10 +245,10 @@ def _repair_registers(
 
 def _owned(place: NodeDir, identity: identities.Identity) -> frozenset[int]:
     """Return the partitions that the node owns according to the view in its directory."""
-    charter = _charter_in(place.folder.absolute().parent)
-    if charter is None:
+    config = _config_in(place.folder.absolute().parent)
+    if config is None:
         return frozenset(range(identity.partitions))
-    return placed(charter, read_view(place.folder) or View()).owned(identity.node_id)
+    return placed(config, read_view(place.folder) or View()).owned(identity.node_id)
 
 
 def _is_damaged(found: Recovery) -> bool:
@@ -294,26 +294,26 @@ def _opening(disk: RealDisk, place: NodeDir) -> OpenOptions:
             " directory aside, and replace the node with `dynamo-ray node replace`"
         )
     opening = options_for(identity, boot_id(), time.time_ns() // 1_000_000)
-    charter, member = place.charter, place.member
-    if charter is None or member is None:
+    config, member = place.config, place.member
+    if config is None or member is None:
         return opening
     return replace(
         opening,
-        cluster_id=charter.cluster_id,
+        cluster_id=config.cluster_id,
         node_id=member.node,
-        partitions=charter.settings.partitions,
+        partitions=config.settings.partitions,
     )
 
 
-def _charter_in(folder: Path) -> Charter | None:
+def _config_in(folder: Path) -> ClusterConfig | None:
     stored = read_stored(folder)
-    return None if stored is None else stored.charter
+    return None if stored is None else stored.config
 
 
-def _node_dir(folder: Path, charter: Charter | None) -> NodeDir:
-    members = charter.members if charter is not None else ()
+def _node_dir(folder: Path, config: ClusterConfig | None) -> NodeDir:
+    members = config.members if config is not None else ()
     member = next((one for one in members if one.name == folder.absolute().name), None)
-    return NodeDir(folder, charter if member is not None else None, member)
+    return NodeDir(folder, config if member is not None else None, member)
 
 
 def _holds_node(folder: Path) -> bool:

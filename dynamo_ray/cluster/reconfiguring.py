@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.cluster import upgrading
-from dynamo_ray.cluster.directory import keep_charter
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.cluster.directory import keep_config
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED
 from dynamo_ray.core.setting_changes import changed, differences, flat, steps, weakenings
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
-from dynamo_ray.profiles.files import CHARTER_FILE
+from dynamo_ray.profiles.files import CONFIG_FILE
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster
@@ -48,7 +48,7 @@ def current(cluster: str) -> tuple[dict[str, Any], list[str]]:
     from dynamo_ray.actors import rolling_restart
 
     observed = rolling_restart.observe(cluster)
-    return flat(observed.place.charter.settings), sorted(observed.outdated)
+    return flat(observed.place.config.settings), sorted(observed.outdated)
 
 
 def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: float) -> Restart:
@@ -81,12 +81,12 @@ def change(
     with rolling_restart.upgrade_lock(cluster):
         observed = rolling_restart.observe(cluster)
         plan, rounds = _plan(observed, given, force)
-        charter = observed.place.charter
+        config = observed.place.config
         for number, settings in enumerate(rounds, 1):
             if len(rounds) > 1:
                 _log.info("round %d of %d", number, len(rounds))
-            charter = charter.with_settings(settings)
-            _SettingsRollout(charter, wait_s).run(())
+            config = config.with_settings(settings)
+            _SettingsRollout(config, wait_s).run(())
     if plan.members:
         time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
     return plan
@@ -95,27 +95,27 @@ def change(
 def _plan(
     observed: ObservedCluster, given: Mapping[str, Any], force: bool
 ) -> tuple[Restart, list[Settings]]:
-    charter = observed.place.charter
-    wanted = changed(charter.settings, given)
-    weaker = tuple(weakenings(charter.settings, wanted))
+    config = observed.place.config
+    wanted = changed(config.settings, given)
+    weaker = tuple(weakenings(config.settings, wanted))
     if weaker and not force:
         raise SettingsError(f"{'; '.join(weaker)}; to accept that, add --force (force=True)")
     up = {one.name for one in observed.members if one.state == "up"}
-    if old := sorted(up - observed.charters.keys()):
+    if old := sorted(up - observed.configs.keys()):
         raise BadRequestError(
             f"the release of {', '.join(old)} cannot change settings; run `dynamo-ray upgrade"
             " --all` first"
         )
     # A silent member may be the only one that has the settings of an interrupted change.
     existing = {one.name for one in observed.members if one.state != GONE}
-    if silent := sorted(existing - observed.charters.keys()):
+    if silent := sorted(existing - observed.configs.keys()):
         why = f"no answer from {', '.join(silent)}; change settings when all members are up"
         raise UnavailableError(len(existing), len(existing) - len(silent), why)
-    rounds = steps([one.settings for one in observed.charters.values()], wanted)
-    after = observed.aiming_at(charter.with_settings(wanted))
+    rounds = steps([one.settings for one in observed.configs.values()], wanted)
+    after = observed.aiming_at(config.with_settings(wanted))
     members = _to_restart(observed, after.outdated)
     risks = *weaker, *upgrading.risks_of(observed, members)
-    return Restart(members, differences(charter.settings, wanted), len(rounds), risks), rounds
+    return Restart(members, differences(config.settings, wanted), len(rounds), risks), rounds
 
 
 def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
@@ -136,15 +136,15 @@ def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
 
 
 class _SettingsRollout(upgrading.Rollout):
-    """Restarts every member that lacks `charter`, including those that are added meanwhile."""
+    """Restarts every member that lacks `config`, including those that are added meanwhile."""
 
-    def __init__(self, charter: Charter, wait_s: float) -> None:
-        super().__init__(charter.name, wait_s, task="change of settings")
-        self._charter = charter
+    def __init__(self, config: ClusterConfig, wait_s: float) -> None:
+        super().__init__(config.name, wait_s, task="change of settings")
+        self._config = config
         self._target = "the new settings"
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
-        observed = super()._observe()[0].aiming_at(self._charter)
+        observed = super()._observe()[0].aiming_at(self._config)
         return observed, observed.outdated
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
@@ -152,9 +152,9 @@ class _SettingsRollout(upgrading.Rollout):
         from dynamo_ray.actors import placement, rolling_restart
 
         folder = rolling_restart.folder_of(observed)
-        arguments = folder, self._charter
-        if not any([keep_charter(*arguments), *placement.do_on_each(keep_charter, *arguments)]):
+        arguments = folder, self._config
+        if not any([keep_config(*arguments), *placement.do_on_each(keep_config, *arguments)]):
             raise DataDirectoryError(
-                f"the settings cannot be saved, because {folder / CHARTER_FILE} is on no Ray node;"
+                f"the settings cannot be saved, because {folder / CONFIG_FILE} is on no Ray node;"
                 " run the command on the machine where the cluster was started"
             )

@@ -35,7 +35,7 @@ from dynamo_ray.core.membership.rolling import (
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.profiles.files import CHARTER_FILE, save_addresses
+from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
 from dynamo_ray.wire.encryption import SECRET
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def risks_of(observed: ObservedCluster, restarting: Collection[str]) -> tuple[st
     nodes = {one.name for one in observed.members if one.role == NODE_ROLE}
     if nodes.isdisjoint(restarting):
         return ()
-    settings = observed.place.charter.settings
+    settings = observed.place.config.settings
     return tuple(risks(len(nodes), settings.n, settings.r, settings.w))
 
 
@@ -149,7 +149,7 @@ def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     from dynamo_ray.actors import rolling_restart
     from dynamo_ray.redis.admin import port_setting
 
-    if encrypt == SECRET and port_setting.read(observed.place.charter.cluster_id):
+    if encrypt == SECRET and port_setting.read(observed.place.config.cluster_id):
         raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")
     if old := without_tls(observed.members):
         raise BadRequestError(
@@ -232,8 +232,8 @@ class Rollout:
             rolling_restart.stop_substitute(observed)
             _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
             observed = rolling_restart.observe(self._cluster)
-        charter = observed.place.charter
-        save_addresses(charter.name, charter.cluster_id, observed.place.addresses)
+        config = observed.place.config
+        save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         """Save what later starts must keep. Called before the first member restarts."""
@@ -325,13 +325,13 @@ class Rollout:
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
     from dynamo_ray.actors import placement, rolling_restart
 
-    folder, cluster_id = rolling_restart.folder_of(observed), observed.place.charter.cluster_id
+    folder, cluster_id = rolling_restart.folder_of(observed), observed.place.config.cluster_id
     arguments = folder, cluster_id, encrypt
     if keep_encryption(*arguments) or any(placement.do_on_each(keep_encryption, *arguments)):
         return
     _log.warning(
         "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",
-        folder / CHARTER_FILE,
+        folder / CONFIG_FILE,
         encrypt or OFF,
     )
 

@@ -138,8 +138,9 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
 def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
     """Return the settings of each rolling restart that leads from `running` to `wanted`.
 
-    A node waits `message_s` before it removes a tombstone, so no other member's messages may live
-    longer than that (rule joint-removal). A large increase therefore takes several steps.
+    A node waits `max_message_lifetime_s` before it removes a tombstone, so no other member's
+    messages may live longer than that (rule joint-removal). A large increase therefore takes
+    several steps.
     """
     found = [_next_step(running, wanted)]
     while found[-1] != wanted:
@@ -154,7 +155,7 @@ def steps(running: Collection[Settings], wanted: Settings) -> list[Settings]:
 
 def _next_step(running: Collection[Settings], wanted: Settings) -> Settings:
     times, goal = [one.times for one in running], wanted.times
-    allowed_s = min(one.message_s - DRIFT_SHARE * one.timeout_max_s for one in times)
+    allowed_s = min(one.max_message_lifetime_s - DRIFT_SHARE * one.timeout_max_s for one in times)
     most_s, linger_s = max(one.timeout_max_s for one in times), max(one.linger_s for one in times)
     most_s = min(goal.timeout_max_s, max(most_s, round(allowed_s - 2 * linger_s, 6)))
     linger_s = min(goal.linger_s, max(linger_s, round((allowed_s - most_s) / 2, 6)))

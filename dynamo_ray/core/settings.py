@@ -93,7 +93,7 @@ class Times:
         return 10 * self.timeout_max_s
 
     @property
-    def message_s(self) -> float:
+    def max_message_lifetime_s(self) -> float:
         """The maximum time from the start of a put or get until its last message can take effect.
 
         It includes a safety margin for clock drift.

@@ -32,7 +32,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, claimant, named_claimant
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX
 from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_INDEX_BYTES
-from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, Claimed, ClientClaim
+from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, AddKeys, KeysAdded
 from dynamo_ray.first_seen.logic.segments import digests_that_fit
 from dynamo_ray.first_seen.ray_task import current_run, warn
 from dynamo_ray.first_seen.stored_sets import StoredSet
@@ -233,12 +233,12 @@ class SeenSet:
         flags = []
         for at in range(0, len(digests), step):
             some = b"".join(digests[at : at + step])
-            request = ClientClaim(self._stored.log_of(id_), id_.version, claimant, some)
+            request = AddKeys(self._stored.log_of(id_), id_.version, claimant, some)
             with self._budget.step() as left_s:
                 flags.append(await self._claim(request, left_s, usual_s))
         return b"".join(flags)
 
-    async def _claim(self, request: ClientClaim, left_s: float | None, usual_s: float) -> bytes:
+    async def _claim(self, request: AddKeys, left_s: float | None, usual_s: float) -> bytes:
         ends_at = runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
         problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
@@ -246,7 +246,7 @@ class SeenSet:
             reply = channel and await ask_channel(
                 self._session, channel, request, time_s if left_s else min(time_s, usual_s)
             )
-            if isinstance(reply, Claimed):
+            if isinstance(reply, KeysAdded):
                 if reply.flags is not None:
                     self._may_have_claimed |= any(reply.flags)
                     return reply.flags
@@ -262,7 +262,7 @@ class SeenSet:
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
 
     def _on_refused(self, channel: Channel, refusal: Refused, too_old: list[Channel]) -> None:
-        if refusal.text == unknown_kind(ClientClaim.KIND):
+        if refusal.text == unknown_kind(AddKeys.KIND):
             too_old.append(channel)
             if len(too_old) >= len(self._session.channels.all_names()):
                 raise BadRequestError(TOO_OLD)

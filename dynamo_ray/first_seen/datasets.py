@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
-from dynamo_ray.cluster.connecting import Way, open_async
+from dynamo_ray.cluster.connecting import ConnectArguments, open_async
 from dynamo_ray.cluster.datasets import missing_column, reachable_way
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 from dynamo_ray.first_seen.client import Call, digests_of, prepare_call
@@ -89,13 +89,13 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
     return rows.take(pa.array([places[digest] for digest in sorted(places)], pa.int64()))
 
 
-def unseen_rows(rows: pa.Table, way: Way, call: Call) -> pa.Table:
+def unseen_rows(rows: pa.Table, way: ConnectArguments, call: Call) -> pa.Table:
     """Keep the rows whose keys belong to `call`, which claims those that are new."""
     flags = asyncio.run(_claim(way, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 
 
-async def _claim(way: Way, call: Call) -> list[bool]:
+async def _claim(way: ConnectArguments, call: Call) -> list[bool]:
     client = await open_async(way)
     try:
         gives_up_at = None

@@ -11,10 +11,10 @@ from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.checksummed_log import Effect, ReadSeal, SealedLog, WriteSeal
+from dynamo_ray.first_seen.logic.checksummed_log import ChecksummedLog, Effect, ReadSeal, WriteSeal
 from dynamo_ray.first_seen.logic.keys import SEAL
 from dynamo_ray.first_seen.logic.log import Append, Read
-from dynamo_ray.first_seen.logic.messages import ClientClaim
+from dynamo_ray.first_seen.logic.messages import AddKeys
 from dynamo_ray.first_seen.logic.segments import Claim, segment_key
 from dynamo_ray.process import runtime
 
@@ -33,11 +33,11 @@ class ClaimRequests:
         self._ask = ask
         self._times = settings.times
         self._ids = IdGenerator(runtime.random_bytes(CLIENT_BYTES))
-        self._busy: dict[SealedLog, None] = {}  # an ordered set
+        self._busy: dict[ChecksummedLog, None] = {}  # an ordered set
         self._is_scheduled = False
         self._evict_at = 0.0
 
-    def ask(self, message: ClientClaim, expires: float, answer: Answer) -> None:
+    def ask(self, message: AddKeys, expires: float, answer: Answer) -> None:
         now = runtime.monotonic()
         log = self.cache.use((message.log, message.version), now)
         deadline = now + SHARE * min(expires - now, self._times.timeout_max_s)
@@ -51,7 +51,7 @@ class ClaimRequests:
             self._evict_at = now + EVICT_S
             self.cache.evict(now)
 
-    def _after_event(self, log: SealedLog, effects: Sequence[Effect]) -> None:
+    def _after_event(self, log: ChecksummedLog, effects: Sequence[Effect]) -> None:
         self._busy[log] = None
         self._perform(log, effects)
         self._schedule()
@@ -72,7 +72,7 @@ class ClaimRequests:
             elif effects:
                 self._schedule()
 
-    def _perform(self, log: SealedLog, effects: Sequence[Effect]) -> None:
+    def _perform(self, log: ChecksummedLog, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Read):
                 keys = [segment_key(log.prefix, effect.first + n) for n in range(effect.count)]
@@ -89,7 +89,7 @@ class ClaimRequests:
             else:
                 effect.to(effect.message)
 
-    def _get(self, log: SealedLog, keys: list[bytes], on_done: Event[ExactDone]) -> None:
+    def _get(self, log: ChecksummedLog, keys: list[bytes], on_done: Event[ExactDone]) -> None:
         def on_reply(reply: ExactDone | Refused) -> None:
             if isinstance(reply, ExactDone) and not reply.failures:
                 self._after_event(log, on_done(reply))
@@ -103,7 +103,7 @@ class ClaimRequests:
 
     def _put(
         self,
-        log: SealedLog,
+        log: ChecksummedLog,
         row: tuple[bytes, bytes, int],
         on_done: Event[int | None],
         on_failed: Event[Refused],

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph.threads.records import Large, Paged
+from dynamo_ray.langgraph.threads.records import BlobRef, Paged
 
 LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
@@ -71,11 +71,11 @@ class ThreadKeys:
         """Return the prefix of a large value's pieces. Later values sort after it."""
         return b"%b%012d/%012d/" % (self.values(area), epoch, number)
 
-    def pieces(self, area: str, large: Large) -> list[bytes]:
+    def pieces(self, area: str, large: BlobRef) -> list[bytes]:
         start = self.value(area, large.epoch, large.number)
         return [b"%b%d" % (start, index) for index in range(-(-large.size // PIECE_BYTES))]
 
-    def split(self, area: str, large: Large, value: bytes) -> dict[bytes, bytes]:
+    def split(self, area: str, large: BlobRef, value: bytes) -> dict[bytes, bytes]:
         """Return the pieces of a large value by key."""
         return {
             key: value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]

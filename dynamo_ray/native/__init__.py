@@ -104,7 +104,7 @@ class CompiledNode:
 
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
         self._node = node
-        limits, mint_ms = settings.limits, int(settings.times.message_s / 2 * 1000)
+        limits, mint_ms = settings.limits, int(settings.times.max_message_lifetime_s / 2 * 1000)
         self.path = self._compiled = compiled.Node(
             node.replica.maps,
             FastResults,

@@ -25,7 +25,7 @@ from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectory
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
-CHARTER_FILE = "CLUSTER.json"
+CONFIG_FILE = "CLUSTER.json"
 TRIES, RETRY_S = 10, 0.01
 LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
 
@@ -226,12 +226,12 @@ def _mount_of(folder: str) -> str:
 
 def cluster_in(folder: str | os.PathLike[str]) -> str | None:
     with suppress(OSError, ValueError, LookupError, TypeError):
-        return str(json.loads((Path(folder) / CHARTER_FILE).read_text())["name"])
+        return str(json.loads((Path(folder) / CONFIG_FILE).read_text())["name"])
     return None
 
 
 def known_clusters() -> list[str]:
-    by_data = [path.parent.name for path in (home() / "data").glob(f"*/{CHARTER_FILE}")]
+    by_data = [path.parent.name for path in (home() / "data").glob(f"*/{CONFIG_FILE}")]
     kept = {*_names_in(STOPPED), *filter(NAME_PATTERN.fullmatch, by_data)}
     return sorted({*_names_in(RUNNING), *(n for n in kept if is_kept(n) or mount_missing(n))})
 
@@ -284,7 +284,7 @@ def similar(name: str, names: list[str]) -> str:
     return f"did you mean {' or '.join(map(repr, matches))}?" if matches else ""
 
 
-class UnderWay(NamedTuple):
+class StartStopLock(NamedTuple):
     process: str
     name: str
     is_stop: bool
@@ -346,7 +346,7 @@ def stopping(name: str) -> Iterator[None]:
         yield
 
 
-def under_way() -> dict[str, UnderWay]:
+def under_way() -> dict[str, StartStopLock]:
     found = {}
     # A lock file contains no name right after it is locked, or if an older release holds it.
     with suppress(OSError):
@@ -383,11 +383,11 @@ def _remove_unlocked() -> None:
                     path.unlink()
 
 
-def _read_holder(file: TextIO, name: str) -> UnderWay:
+def _read_holder(file: TextIO, name: str) -> StartStopLock:
     # Older releases wrote only the process id.
     file.seek(0)
     process, *rest = file.read().split() or ["?"]
-    return UnderWay(process, rest[0] if rest else name, rest[1:] == ["stops"])
+    return StartStopLock(process, rest[0] if rest else name, rest[1:] == ["stops"])
 
 
 def _lock(file: TextIO, wait: bool) -> None:
@@ -402,7 +402,7 @@ def _lock(file: TextIO, wait: bool) -> None:
             time.sleep(RETRY_S)
 
 
-def _holder(path: Path, name: str = "?") -> UnderWay | None:
+def _holder(path: Path, name: str = "?") -> StartStopLock | None:
     with suppress(OSError), path.open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

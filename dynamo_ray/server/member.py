@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray import native
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Ring, partition_of
@@ -49,7 +49,7 @@ from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
 from dynamo_ray.wire.keys import PEER, peer_credentials
-from dynamo_ray.wire.listener import Door, Listener, serve
+from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.tick_alignment import until_next_tick
@@ -72,11 +72,11 @@ def wall_ms() -> int:
 
 
 class Member:
-    def __init__(self, charter: Charter, secrets: list[bytes], me: bytes, view: View) -> None:
-        self.charter = charter
-        self._view_replies = ViewReplies(charter)
-        self.settings = charter.settings
-        self.placement = placed(charter, view)
+    def __init__(self, config: ClusterConfig, secrets: list[bytes], me: bytes, view: View) -> None:
+        self.config = config
+        self._view_replies = ViewReplies(config)
+        self.settings = config.settings
+        self.placement = placed(config, view)
         self.me = me
         self.record: MemberRecord | None = None
         times, limits = self.settings.times, self.settings.limits
@@ -205,7 +205,7 @@ class Member:
         }
 
     async def open(self, host: str, port: int, identity: Identity) -> tuple[str, int]:
-        config = Door(identity, self._secrets, self.on_open)
+        config = ListenerConfig(identity, self._secrets, self.on_open)
         self.listener = await serve(host, port, self._on_call, config=config, options=self._options)
         return host, self.listener.port
 
@@ -308,7 +308,7 @@ class Member:
         known = self.view.records.get((NODE_ROLE, node))
         if known is not None:
             return known.name
-        found = next((m.name for m in self.charter.members if m.node == node), None)
+        found = next((m.name for m in self.config.members if m.node == node), None)
         return found or node.hex()
 
     def _follow_view(self, ring_changed: bool = False) -> None:
@@ -345,7 +345,7 @@ class Member:
         )
         return Peer(
             (record.host, record.port),
-            peer_credentials(self._secrets[0], self.charter.cluster_id),
+            peer_credentials(self._secrets[0], self.config.cluster_id),
             rng=self._rng,
             hooks=hooks,
             options=self._options,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 
 DIGEST_BYTES = 16
@@ -16,18 +16,18 @@ DIGEST_BYTES = 16
 class ViewReplies:
     """Sends the view only to clients that lack it, and caches the rows of one view."""
 
-    def __init__(self, charter: Charter) -> None:
-        self._charter_json = json.dumps(charter.to_dict())
-        self._charter_digest = blake2b(self._charter_json.encode()).digest()
+    def __init__(self, config: ClusterConfig) -> None:
+        self._config_json = json.dumps(config.to_dict())
+        self._config_digest = blake2b(self._config_json.encode()).digest()
         self._view: View | None = None
         self._rows: list[Any] = []
 
     def reply(self, request: Sequence[Any], view: View, buckets: bytes) -> tuple[Any, ...]:
         """Return the fields of VIEWED. `buckets` holds the gossip digests of `view`."""
-        digest = blake2b(self._charter_digest + buckets, digest_size=DIGEST_BYTES).digest()
+        digest = blake2b(self._config_digest + buckets, digest_size=DIGEST_BYTES).digest()
         if request and request[0] == digest:
             return ()
         if view is not self._view:
             self._view, self._rows = view, view.to_rows()
-        whole = self._rows, self._charter_json
+        whole = self._rows, self._config_json
         return (*whole, digest) if request else whole

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
@@ -75,7 +75,7 @@ class SimCluster:
         count = plan.nodes + plan.newcomers
         members = [self._member(i, rng.randbytes(8)) for i in range(count)]
         founders = tuple(members[: plan.nodes])
-        self.charter = Charter(rng.randbytes(16), "simulated", self.settings, founders)
+        self.config = ClusterConfig(rng.randbytes(16), "simulated", self.settings, founders)
         for member in members:
             self._add_computer(member.name)
         all_nodes = [NodeHost(self, one, one in founders) for one in members]
@@ -212,7 +212,7 @@ class SimCluster:
     def preference_list(self, key: bytes) -> tuple[str, ...]:
         """Return a key's preference list as node names: the owners, then the possible stand-ins."""
         view = self.view() if self.plan.changes else View()
-        ring = placed(self.charter, view).ring
+        ring = placed(self.config, view).ring
         preference = ring.preference(partition_of(key, self.plan.partitions))
         return tuple(self.directory[node].name for node in preference)
 

@@ -155,11 +155,11 @@ class CoordinatorHost(Host):
         cluster = self.cluster
         view = merge_views(cluster.first_view, cluster.view())
         port = next((one.port for one in view.coordinators() if one.name == self.name), 0)
-        founders, place = cluster.charter.members, ("", "")
+        founders, place = cluster.config.members, ("", "")
         if cluster.plan.spread and self.level == LATEST:  # earlier releases name no machine
             place = founders[cluster.coordinators.index(self) % len(founders)].place
         return await open_coordinator(
-            cluster.charter, [cluster.secret], self.name, self.name, view, port, *place
+            cluster.config, [cluster.secret], self.name, self.name, view, port, *place
         )
 
     def on_start(self) -> None:
@@ -196,7 +196,7 @@ class NodeHost(Host):
         cluster = self.cluster
         is_first = self.is_founder and not self.has_started and not self.is_damaged
         return await open_node(
-            cluster.charter,
+            cluster.config,
             [cluster.secret],
             self.member,
             f"/{self.name}",

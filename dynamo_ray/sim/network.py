@@ -13,7 +13,7 @@ from dynamo_ray.core.messages import kinds
 from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessageError, from_fields
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.server.node.server import _NODE_KINDS
-from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, Network, Stream, Weather
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, LinkQuality, Network, Stream
 from dynamo_ray.sim.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
@@ -59,7 +59,7 @@ class Watcher(Protocol):
 
 
 class WatchedNetwork(Network):
-    def __init__(self, world: World, weather: Weather, watcher: Watcher) -> None:
+    def __init__(self, world: World, weather: LinkQuality, watcher: Watcher) -> None:
         super().__init__(world, weather)
         self.watcher = watcher
 
@@ -134,9 +134,9 @@ def mints_in(chunk: bytes) -> list[Mint]:
 
 __all__ = [
     "DEFAULT_LINKS",
+    "LinkQuality",
     "WatchedNetwork",
     "WatchedStream",
-    "Weather",
     "WireFrame",
     "decode_mint",
     "message_of",

@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.crdt.logic import policy
-from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Weather
+from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
 
@@ -62,7 +62,7 @@ class Plan:
     delete_share: float = 0.15
     many_share: float = 0.1
     ttl_share: float = 0.0
-    weather: Weather = DEFAULT_LINKS
+    weather: LinkQuality = DEFAULT_LINKS
     skew_ms: int = 0
     append_us: int = 100
     sync_us: int = 2000
@@ -335,8 +335,8 @@ def _with_tombstone_removal(plan: Plan, rng: Random) -> Plan:
     )
 
 
-def draw_weather(rng: Random) -> Weather:
-    return Weather(
+def draw_weather(rng: Random) -> LinkQuality:
+    return LinkQuality(
         delay_us=rng.choice((100, 500, 3_000)),
         tail_us=rng.choice((50, 500, 5_000)),
         slow_share=rng.choice((0.0, 0.0, 0.05, 0.2)),

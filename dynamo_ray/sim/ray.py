@@ -32,7 +32,7 @@ class SimRay:
 
     def __init__(self, cluster: SimCluster, stall_share: float = 0.0) -> None:
         self.cluster, self.stall_share = cluster, stall_share
-        self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in cluster.charter.members}
+        self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in cluster.config.members}
         self.off: set[str] = set()
         self.draining: set[str] = set()
         self.has_head = True

@@ -179,7 +179,7 @@ class Run:
             quiet = self._until_quiet() and quiet
         if plan.reaps:
             times = cluster.settings.times
-            run(times.grace_s + times.message_s + 1)
+            run(times.grace_s + times.max_message_lifetime_s + 1)
         if plan.repairs:
             cluster.run(SETTLE_S_MAX, self._is_converged)
             self.history.before_reads = self._held()

@@ -38,7 +38,7 @@ from dynamo_ray.storage.errors import (
     StorageError,
 )
 from dynamo_ray.storage.snapshot import (
-    FileSeal,
+    FileChecksum,
     file_name,
     format_seals,
     parse_seals,
@@ -89,8 +89,8 @@ class Backup:
     name: str
     origin: Origin
     counts: BackupCounts
-    files: dict[int, FileSeal] = field(repr=False)
-    exact_files: dict[int, FileSeal] = field(repr=False, default_factory=dict)
+    files: dict[int, FileChecksum] = field(repr=False)
+    exact_files: dict[int, FileChecksum] = field(repr=False, default_factory=dict)
     exact_lost: list[int] = field(default_factory=list)
     """Partitions whose exact keys are not in the backup because the cluster had lost them."""
     exact_skipped: bool = False
@@ -119,8 +119,8 @@ class BackupWriter:
         """Create the directory `name` in `folder` for the new backup."""
         self.name = name
         self._folder = folder
-        self._files: dict[int, FileSeal] = {}
-        self._exact_files: dict[int, FileSeal] = {}
+        self._files: dict[int, FileChecksum] = {}
+        self._exact_files: dict[int, FileChecksum] = {}
         self._counts: dict[int, BackupCounts] = {}
         folder.make_dir(name)
         folder.sync_dir("")
@@ -262,7 +262,7 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
     return rows
 
 
-def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileSeal) -> Columns:
+def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileChecksum) -> Columns:
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
         raise DamagedFileError(
@@ -283,7 +283,7 @@ def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileS
     return columns
 
 
-def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileSeal, str]]:
+def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, str]]:
     """Check each file of a backup, and yield (path, manifest entry, error message) for each.
 
     The error message is empty if the file is intact.

@@ -50,10 +50,10 @@ class SnapshotInfo(NamedTuple):
     number: int
     position: int
     segment: int
-    files: dict[int, FileSeal]
+    files: dict[int, FileChecksum]
 
 
-class FileSeal(NamedTuple):
+class FileChecksum(NamedTuple):
     size: int
     checksum: str
     records: int
@@ -98,7 +98,7 @@ class SnapshotWriter:
         self._owner = owner
         self._partitions = partitions
         self._segment = segment
-        self._files: dict[int, FileSeal] = {}
+        self._files: dict[int, FileChecksum] = {}
 
     def begin(self) -> None:
         """Create the snapshot's directory."""
@@ -118,7 +118,7 @@ class SnapshotWriter:
             self._files[partition] = seal
 
     @property
-    def seals(self) -> list[FileSeal]:
+    def seals(self) -> list[FileChecksum]:
         return list(self._files.values())
 
     def finish(self) -> None:
@@ -200,13 +200,13 @@ def file_name(partition: int) -> str:
     return f"p{partition:05d}.arrow"
 
 
-def format_seals(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
+def format_seals(files: dict[int, FileChecksum]) -> dict[str, list[Any]]:
     return {file_name(partition): list(seal) for partition, seal in sorted(files.items())}
 
 
 def parse_seals(
     listing: dict[str, Any], partitions: int, path: str = "the manifest"
-) -> dict[int, FileSeal]:
+) -> dict[int, FileChecksum]:
     """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
 
     Raises DamagedFileError if the list is invalid. `path` names the manifest in that error.
@@ -220,11 +220,11 @@ def parse_seals(
     return files
 
 
-def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileSeal | None:
+def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileChecksum | None:
     return write_slices(disk, path, _slices(records))
 
 
-def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal | None:
+def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileChecksum | None:
     """Write non-empty batches of records to an Arrow file, and sync it.
 
     Returns the file's size, checksum and record count, or None if there were no batches.
@@ -239,11 +239,11 @@ def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal
     return content.seal()
 
 
-def read_sealed_arrow(disk: Folder, path: str, partition: int, seal: FileSeal) -> Columns:
+def read_sealed_arrow(disk: Folder, path: str, partition: int, seal: FileChecksum) -> Columns:
     return parse_columns(read_sealed_file(disk, path, seal), path, partition, seal)
 
 
-def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
+def read_sealed_file(disk: Folder, path: str, seal: FileChecksum) -> bytes:
     """Read a file. Raises StorageError unless its length and checksum match its manifest entry."""
     size, checksum, _ = seal
     if (found := disk.size(path)) != size:
@@ -260,7 +260,7 @@ def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
     return content
 
 
-def parse_columns(content: bytes, path: str, partition: int, seal: FileSeal) -> Columns:
+def parse_columns(content: bytes, path: str, partition: int, seal: FileChecksum) -> Columns:
     """Decode the records in the content of a partition's Arrow file.
 
     Raises StorageError if the content is invalid, or does not match the manifest entry `seal`.
@@ -377,8 +377,8 @@ class _ArrowFile:
                 yield self._drain()
         yield self._drain()
 
-    def seal(self) -> FileSeal:
-        return FileSeal(self.size, self._hash.hexdigest(), self.records)
+    def seal(self) -> FileChecksum:
+        return FileChecksum(self.size, self._hash.hexdigest(), self.records)
 
     def _drain(self) -> bytes:
         part = b"".join(self._parts)
@@ -460,13 +460,13 @@ def _partition(name: str, path: str) -> int:
     return int(match[1])
 
 
-def _seal(path: str, size: Any, checksum: Any, records: Any) -> FileSeal:
+def _seal(path: str, size: Any, checksum: Any, records: Any) -> FileChecksum:
     if type(checksum) is not str:
         raise DamagedFileError(
             f"the manifest {path} is corrupt: a file's checksum must be a string, but is"
             f" {checksum!r}; check whether another program changed the manifest"
         )
-    return FileSeal(_count(size, path), checksum, _count(records, path))
+    return FileChecksum(_count(size, path), checksum, _count(records, path))
 
 
 def _count(stored: Any, path: str) -> int:

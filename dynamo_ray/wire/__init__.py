@@ -27,7 +27,7 @@ from dynamo_ray.wire.keys import (
     peer_credentials,
     peer_key,
 )
-from dynamo_ray.wire.listener import Door, Listener, serve
+from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Handler, Options
 from dynamo_ray.wire.peers import Backoff, Hooks, Peer
 
@@ -40,7 +40,6 @@ __all__ = [
     "CallError",
     "Connection",
     "Credentials",
-    "Door",
     "Failure",
     "FrameError",
     "FrameFault",
@@ -49,6 +48,7 @@ __all__ = [
     "Hooks",
     "Identity",
     "Listener",
+    "ListenerConfig",
     "OnFailure",
     "OnReply",
     "Options",

@@ -53,7 +53,7 @@ TOO_MANY = "the server has too many connections; try again later"
 
 
 @dataclass(frozen=True)
-class Door:
+class ListenerConfig:
     identity: Identity
     secrets: Sequence[bytes]
     on_open: Callable[[Connection], None] = ignore
@@ -63,7 +63,7 @@ class Door:
 class Listener:
     """A server that accepts and authenticates connections. Created by serve()."""
 
-    def __init__(self, handler: Handler, config: Door, options: Options) -> None:
+    def __init__(self, handler: Handler, config: ListenerConfig, options: Options) -> None:
         self.identity = config.identity
         self.connections = OrderedSet[Connection]()
         self.counts: Counter[str] = Counter()
@@ -261,7 +261,7 @@ class _ServerHandshake(HandshakeProtocol):
 
 
 async def serve(
-    host: str, port: int, handler: Handler, *, config: Door, options: Options = DEFAULTS
+    host: str, port: int, handler: Handler, *, config: ListenerConfig, options: Options = DEFAULTS
 ) -> Listener:
     """Listen for connections, and pass the requests of authenticated clients to `handler`.
 

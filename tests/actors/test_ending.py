@@ -12,7 +12,7 @@ import pytest
 from dynamo_ray.actors.actor_stub import restartable
 from dynamo_ray.actors.fleet import row_of
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from tests.support.elsewhere import found_elsewhere
@@ -25,9 +25,9 @@ def test_node_closes_its_log_on_sigterm(ray_here: str, tmp_path: Path) -> None:
     import ray
 
     member = Member(bytes(8), "n1", "")
-    charter = Charter(bytes(16), "ending", Settings(n=1, r=1, w=1), (member,))
+    config = ClusterConfig(bytes(16), "ending", Settings(n=1, r=1, w=1), (member,))
     founding = {
-        "charter": charter.to_dict(),
+        "charter": config.to_dict(),
         "secrets": [bytes(32)],
         "view": [],
         "first_start": True,

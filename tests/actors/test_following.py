@@ -68,7 +68,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
 
     names = [f"c{i + 1}" for i in range(count)]
     view = View().with_records(MemberRecord(b"", 0, b"", "coordinator", c, "h", 1) for c in names)
-    server: Any = SimpleNamespace(charter=model.placement.charter, view=view)
+    server: Any = SimpleNamespace(config=model.placement.config, view=view)
     write_setting(ID, 300.0)
     return [Loop(name, server, threading.Event()) for name in names]
 
@@ -176,7 +176,7 @@ class SpreadRay:
         for module in (placement, presence, following):
             for name in fakes.keys() & vars(module).keys():
                 monkeypatch.setattr(module, name, fakes[name])
-        info = ClusterInfo(model.placement.charter, View(), [], spread_dir="data")
+        info = ClusterInfo(model.placement.config, View(), [], spread_dir="data")
         monkeypatch.setattr(fleet, "locate", lambda _: info)
         monkeypatch.setattr(fleet, "find", lambda *_: None)
         monkeypatch.setattr(fleet, "members", lambda *_: model.actors)

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import fleet, homing, placement, pool, pool_setting
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 
 NODES = tuple(Member(bytes([i]) * 8, f"n{i}", "", 1.0, f"m{i}") for i in (1, 2, 3))
-CHARTER = Charter(bytes(16), "carts", Settings(partitions=4), NODES)
+CONFIG = ClusterConfig(bytes(16), "carts", Settings(partitions=4), NODES)
 
 
 class Fake:
@@ -45,7 +45,7 @@ class Fake:
             role = fleet.NODE if name[0] == "n" else fleet.COORDINATOR
             record = MemberRecord(bytes(16), 1, bytes([int(name[1])]) * 8, role, name, "h", 1)
             records.append(replace(record, machine=machine))
-        return fleet.ClusterInfo(CHARTER, View().with_records(records), [b""], spread_dir="/data")
+        return fleet.ClusterInfo(CONFIG, View().with_records(records), [b""], spread_dir="/data")
 
     def named_disks(self, folder: str) -> list[Machine]:
         return [Machine(name, "", "", ray_nodes=(at,)) for name, at in self.disks.items()]

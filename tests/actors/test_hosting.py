@@ -16,7 +16,7 @@ import pytest
 
 from dynamo_ray.actors import hosting
 from dynamo_ray.actors.hosting import HostedServer
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
@@ -44,12 +44,12 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., HostedServer
 def opener_of(folder: Path, obstacles: list[Exception]) -> Any:
     """Return a function that raises one of `obstacles` per call, and after that opens a node."""
     member = Member(bytes(8), "n1", "")
-    charter = Charter(bytes(16), "hosted", Settings(n=1, r=1, w=1), (member,))
+    config = ClusterConfig(bytes(16), "hosted", Settings(n=1, r=1, w=1), (member,))
 
     async def opener() -> Any:
         if obstacles:
             raise obstacles.pop()
-        return await open_node(charter, [bytes(32)], member, str(folder), "127.0.0.1", View(), True)
+        return await open_node(config, [bytes(32)], member, str(folder), "127.0.0.1", View(), True)
 
     return opener
 

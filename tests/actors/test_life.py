@@ -134,12 +134,12 @@ def test_client_error_is_raised_from_ray_task(whole: dynamo_ray.Cluster) -> None
 
 def test_running_cluster_is_found_and_not_started_twice(whole: dynamo_ray.Cluster) -> None:
     found = dynamo_ray.attach(whole.name)
-    assert found.charter == whole.charter and found.token == whole.token
+    assert found.config == whole.config and found.token == whole.token
     with pytest.raises(dynamo_ray.ClusterExistsError, match="running already") as caught:
         dynamo_ray.start(whole.name, data_dir=whole.data_dir)
     assert isinstance(caught.value, ValueError)
     same = dynamo_ray.start(whole.name, data_dir=whole.data_dir, exist_ok=True)
-    assert same.charter == whole.charter
+    assert same.config == whole.config
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="nobody"):
         dynamo_ray.attach("nobody")
     for door in ({}, {"transport": "ray"}, {"coordination": "client"}):
@@ -230,7 +230,7 @@ def test_a_whole_cluster_stops_and_starts_again(cluster: dynamo_ray.Cluster) -> 
     cluster.addresses = again.addresses
     assert {node.memory["bound"] for node in again.status().nodes} == {3 * 10**9}
     assert dynamo_ray.attach(cluster.name).node_memory == "3GB"
-    assert again.charter == cluster.charter and again.token == cluster.token
+    assert again.config == cluster.config and again.token == cluster.token
     with again.connect() as client:
         client.put(key, b"and changed", done.context)
         assert client.get(key, r=3, strict=True).values == (b"and changed",)

@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import address_lookup
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -25,9 +25,9 @@ class Actors:
 
     def __init__(self, hang: set[str]) -> None:
         members = tuple(Member(os.urandom(8), name) for name in MEMBERS[fleet.NODE])
-        charter = Charter(os.urandom(16), "carts", Settings(), members)
+        config = ClusterConfig(os.urandom(16), "carts", Settings(), members)
         self.introduction = {
-            "charter": charter.to_dict(),
+            "charter": config.to_dict(),
             "view": View().to_rows(),
             "secrets": [b""],
         }
@@ -67,13 +67,13 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
 
 
 def test_next_member_is_queried_only_if_previous_is_silent(actors: Actors) -> None:
-    assert fleet.locate("carts").charter.name == "carts"
+    assert fleet.locate("carts").config.name == "carts"
     assert len(actors.asked) == 1
     for _ in range(64):
         fleet.locate("carts")
     assert {*actors.asked} == {"c1", "c2"}, "lookups are spread over the coordinators"
     actors.hang, actors.asked = {"c1", "c2"}, []
-    assert fleet.locate("carts").charter.name == "carts"
+    assert fleet.locate("carts").config.name == "carts"
     assert [name[0] for name in actors.asked] == ["c", "c", "n"]
 
 

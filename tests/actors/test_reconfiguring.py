@@ -53,8 +53,8 @@ def test_settings_change_under_load_and_stay(ray_here, tmp_path, monkeypatch):
         run_for_real(story())
         cluster.restart(["n2"])  # Ray restarts the actor with its arguments
         cluster.add_node()
-        until(lambda: len(rolling_restart.observe("tuned").charters) == 6)
-        assert {*rolling_restart.observe("tuned").charters.values()} == {cluster.charter}
+        until(lambda: len(rolling_restart.observe("tuned").configs) == 6)
+        assert {*rolling_restart.observe("tuned").configs.values()} == {cluster.config}
         backup = cluster.backup(tmp_path / "backups")
     with dynamo_ray.start("tuned", **options) as cluster, cluster.connect() as client:
         assert cluster.settings()["durability"] == "synced"

@@ -13,7 +13,7 @@ from ray import exceptions
 
 from dynamo_ray.actors import fleet, members
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
@@ -124,14 +124,14 @@ def test_recovering_actor_reports_its_progress(
 
     monkeypatch.setattr(server, "open_node", open_slowly)
     monkeypatch.setattr(members, "_was_restarted", lambda: False)
-    charter = Charter(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(bytes(8), "n1", ""),))
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(bytes(8), "n1", ""),))
     founding = {
-        "charter": charter.to_dict(),
+        "charter": config.to_dict(),
         "secrets": [bytes(32)],
         "view": [],
         "first_start": True,
     }
-    actor = NodeActor(founding, fleet.row_of(charter.members[0]), str(tmp_path), "127.0.0.1")
+    actor = NodeActor(founding, fleet.row_of(config.members[0]), str(tmp_path), "127.0.0.1")
     assert started.wait(5)
     reported = actor.describe()
     assert reported["state"] == "recovering" and reported["recovery"]["records"] == 30

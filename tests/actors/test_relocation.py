@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.actors import relocation
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -39,7 +39,9 @@ class FakeRay:
         return sorted(name.removeprefix(prefix) for name in self.where if name.startswith(prefix))
 
     def survey(self, cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
-        place = ClusterInfo(Charter(bytes(16), cluster, Settings(), MEMBERS), View(), [b"s"], "2GB")
+        place = ClusterInfo(
+            ClusterConfig(bytes(16), cluster, Settings(), MEMBERS), View(), [b"s"], "2GB"
+        )
         return place, {"n1": {"data_dir": "/data/carts/n1"}, "n3": {"state": "down"}}
 
     def kill(self, name: str, *, no_restart: bool) -> None:

@@ -43,7 +43,7 @@ async def back_up(cluster: Loopback, where: Path) -> Path:
 
 
 async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> RestoreResult:
-    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+    inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
     return await restore(inside, *opened(str(where)), ignore, dry_run)
 
 
@@ -70,7 +70,7 @@ def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
             assert info.bytes == sum(file.stat().st_size for file in where.glob("*.arrow"))
             origin = info.origin
             assert (origin.cluster, origin.version) == ("loopback", "1.2.3")
-            assert origin.cluster_id == cluster.charter.cluster_id.hex()
+            assert origin.cluster_id == cluster.config.cluster_id.hex()
             assert (origin.n, origin.r, origin.w, origin.partitions) == (3, 2, 2, 8)
             assert origin.complete == ["n1", "n2", "n3", "n4", "n5"] and not origin.missing
             assert abs(origin.created_ms / 1000 - runtime.wall_s()) < 60

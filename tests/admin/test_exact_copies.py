@@ -54,7 +54,7 @@ async def back_up(cluster: Loopback, client: AsyncClient, where: Path) -> Path:
 async def restored(
     cluster: Loopback, where: Path, dry_run: bool = False
 ) -> ExactRestoreResult | None:
-    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+    inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
     return (await restore(inside, *opened(str(where)), ignore, dry_run)).exact
 
 
@@ -323,7 +323,7 @@ def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> N
 def test_exact_list_request_is_refused_if_its_epoch_differs(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
-            nodes = NodeConnections(placed(cluster.charter, cluster.view()), cluster.credentials)
+            nodes = NodeConnections(placed(cluster.config, cluster.view()), cluster.credentials)
             (node,) = [one.node for one in nodes.ring.members if one.name == "n1"]
             await nodes.discover()
             epoch = nodes.ring.epoch_of(0)

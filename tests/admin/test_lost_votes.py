@@ -37,7 +37,7 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
             monkeypatch.setattr(NodeServer, "_repair", as_before)
-            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             with pytest.raises(BadRequestError, match="n1, n2, n3 refused the request to accept"):
                 await accept_losses(inside)
 
@@ -55,14 +55,14 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
             for name in ("n1", "n2"):
                 await cluster.kill_node(name)
                 shutil.rmtree(tmp_path / name / "exact")
-            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             assert set((await losses(inside)).away) == {"n1", "n2"}
             assert set((await accept_losses(inside)).away) == {"n1", "n2"}
 
             for name in ("n1", "n2"):
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
-            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             lost = Losses({"n1": 8, "n2": 8})
             for _ in range(400):  # a node without votes first checks whether its peers have any
                 if await losses(inside) == lost:

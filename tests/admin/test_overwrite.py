@@ -38,7 +38,7 @@ class Site:
         self.where = await back_up(self.cluster, self.cluster.folder / "backups")
 
     async def restore(self, dry_run: bool = False, **options: Any) -> RestoreResult:
-        inside = ClusterInternals(self.cluster.charter, self.cluster.view(), self.cluster.secrets)
+        inside = ClusterInternals(self.cluster.config, self.cluster.view(), self.cluster.secrets)
         return await restore(inside, *opened(str(self.where)), ignore, dry_run, **options)
 
     async def predicted(self, **options: Any) -> tuple[Counts, Counts, Counts]:

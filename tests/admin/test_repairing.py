@@ -26,7 +26,7 @@ KEYS = [f"key:{i}" for i in range(200)]
 
 def copies(cluster: Loopback) -> list[list[bytes | None]]:
     """Return, for each key, the states that its running owners hold."""
-    ring, found = cluster.charter.ring(), []
+    ring, found = cluster.config.ring(), []
     nodes = {server.me: server for server in cluster.nodes.values()}
     for key in KEYS:
         p = partition_of(key.encode(), ring.partitions)
@@ -144,7 +144,7 @@ def test_client_may_compare_copies_but_not_send_confirm(tmp_path: Path) -> None:
             record = cluster.nodes["n1"].record
             assert record is not None
             connection = await connect(record.host, record.port, cluster.credentials)
-            epoch = cluster.charter.ring().epoch_of(0)
+            epoch = cluster.config.ring().epoch_of(0)
             kind, _ = await connection.request(Compare.KIND, (0, epoch, 0, b""), 5.0)
             assert kind != Refused.KIND
             kind, fields = await connection.request(Compare.KIND, (0, bytes(8), 0, b""), 5.0)

@@ -25,10 +25,10 @@ ONE = Settings(partitions=1)
 
 async def all_of(reader: Reader) -> dict[bytes, bytes]:
     found: dict[bytes, bytes] = {}
-    for partition in range(reader.charter.settings.partitions):
+    for partition in range(reader.config.settings.partitions):
         async for rows in reader.states(partition):
             assert not found.keys() & set(rows.keys)
-            assert {partition_of(key, reader.charter.settings.partitions) for key in rows.keys} == {
+            assert {partition_of(key, reader.config.settings.partitions) for key in rows.keys} == {
                 partition
             }
             found |= dict(zip(rows.keys, rows.states, strict=True))
@@ -103,7 +103,7 @@ def test_node_that_rejoins_is_used_for_the_next_partition(
             async with open_reader(client.session, cluster.credentials) as reader:
                 await cluster.kill_node("n1")
                 assert not [rows async for rows in reader.states(0)]
-                assert reader.missing == {cluster.charter.member("n1").node}
+                assert reader.missing == {cluster.config.member("n1").node}
                 await cluster.start_node("n1")
                 await cluster.settled()
                 await cluster.kill_node("n2")
@@ -150,8 +150,8 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
             keys = [b"k%d" % i for i in range(50)]
             await client.put_many(dict.fromkeys(keys, b"v"))
             await until(lambda: cluster.hints() == 100)
-            stand_ins = {cluster.charter.member(name).node for name in cluster.nodes} - {
-                cluster.charter.member(lost).node
+            stand_ins = {cluster.config.member(name).node for name in cluster.nodes} - {
+                cluster.config.member(lost).node
             }
             for name in set(cluster.nodes) - {lost}:
                 deliver = cluster.nodes[name].node.replica.on_tick

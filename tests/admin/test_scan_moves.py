@@ -24,7 +24,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.kinds import COPY, SCAN
-from dynamo_ray.core.messages.repair import Compare, Descend, Enumerate
+from dynamo_ray.core.messages.repair import Compare, CompareSubtrees, Enumerate
 from dynamo_ray.core.replica import pages
 from dynamo_ray.core.scan.partition_scan import RequestPage
 from dynamo_ray.errors import UnavailableError
@@ -349,7 +349,7 @@ def test_verify_names_a_node_that_stops_answering_midway(
             ask = _Comparison._ask
 
             async def patched_ask(comparison: _Comparison, node: bytes, message: Any) -> Any:
-                is_lost = isinstance(message, Descend) and node == third.me
+                is_lost = isinstance(message, CompareSubtrees) and node == third.me
                 return None if is_lost else await ask(comparison, node, message)
 
             monkeypatch.setattr(_Comparison, "_ask", patched_ask)
@@ -379,7 +379,7 @@ def test_restore_uses_the_current_owners(
             await cluster.kill_node(cluster.owners_of(b"k")[2])
             for one in (new, cluster.nodes[spare]):
                 forget(one)
-            inside = ClusterInternals(cluster.charter, view, cluster.secrets)
+            inside = ClusterInternals(cluster.config, view, cluster.secrets)
             archived = opened(f"{where}/{backup.name}")
             done = await restore(inside, *archived, lambda *_: None, dry_run)
             name = cluster.owners_of(b"k")[2]

@@ -33,7 +33,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
             await client.put_many({f"key:{i}": b"x" for i in range(100)}, w=3)
             found = await status(client.session, client_credentials(cluster.token))
             assert found.healthy and found.name == "loopback"
-            assert found.cluster_id == cluster.charter.cluster_id.hex()
+            assert found.cluster_id == cluster.config.cluster_id.hex()
             assert (found.n, found.r, found.w, found.partitions) == (3, 2, 2, 256)
             assert found.durability == "written"
             assert [node.name for node in found.nodes] == ["n1", "n2", "n3", "n4", "n5"]
@@ -60,7 +60,7 @@ def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
             client = await cluster.connect()
             await cluster.kill_node("n1")
             cluster.hang("n2")
-            hung = cluster.charter.member("n2").node
+            hung = cluster.config.member("n2").node
             await until(
                 lambda: all(hung in c.detector.suspected for c in cluster.coordinators.values())
             )

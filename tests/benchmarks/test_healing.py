@@ -70,7 +70,7 @@ def test_missing_writes_are_counted_before_repair_begins(tmp_path: Path) -> None
         settings = Settings(partitions=2, times=times, limits=Limits(**healing.NO_HINTS))
         async with Loopback(tmp_path, nodes=4, settings=settings) as cluster:
             client = await cluster.connect()
-            node = cluster.charter.member("n2").node
+            node = cluster.config.member("n2").node
             ring = client.session.placement().ring
             names = (f"key:{i}" for i in range(1000))  # more keys per partition than fit in a page
             keys = [k for k in names if node in ring.owners(partition_of(k.encode(), 2))]

@@ -116,5 +116,5 @@ def fragile(tmp_path: Path, at_home: Path) -> Iterator[Threaded]:
 
 def known_as(name: str, threaded: Threaded) -> Threaded:
     cluster = threaded.cluster
-    save_profile(Profile(name, cluster.charter.cluster_id.hex(), threaded.address, cluster.token))
+    save_profile(Profile(name, cluster.config.cluster_id.hex(), threaded.address, cluster.token))
     return threaded

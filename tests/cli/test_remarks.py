@@ -10,7 +10,7 @@ import pytest
 from cli.monitor import status
 from dynamo_ray.admin.following_status import following_status
 from dynamo_ray.admin.status import NodeStatus, Status, status_from
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import Settings
@@ -119,7 +119,7 @@ def test_an_estimated_number_of_keys_is_marked(capsys: pytest.CaptureFixture[str
 
 def test_copies_that_share_a_place_without_need_get_a_warning() -> None:
     members = members_at("a1", "a1", "a2", "b1", "c1")
-    start = placed(Charter(bytes(16), "carts", Settings(partitions=4), members), View())
+    start = placed(ClusterConfig(bytes(16), "carts", Settings(partitions=4), members), View())
     assert not status_from(start, {})[0].crowded
     ring = ring_of(members, (1, 4, 5), (1, 2, 4), (1, 3, 4), (2, 3, 5))
     known, _ = status_from(replace(start, ring=ring), {})

@@ -63,7 +63,7 @@ class ByItself(Made):
 
     async def make(self, **options: Any) -> Any:
         loopback = self.cluster.cluster
-        channel = await embedded_channel(loopback.charter, loopback.secrets, loopback.view())
+        channel = await embedded_channel(loopback.config, loopback.secrets, loopback.view())
         session = Session([], None, {"here": channel})
         await session.open(5.0)
         return AsyncClient(session).with_options(**options)

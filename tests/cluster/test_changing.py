@@ -10,7 +10,7 @@ import pytest
 from dynamo_ray.actors import fleet, pool
 from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.ring import Member
@@ -19,13 +19,13 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnsafeChangeError, WrongTypeError
 
 MEMBERS = tuple(Member(bytes([i]) * 8, f"n{i}") for i in range(1, 6))
-CHARTER = Charter(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
+CONFIG = ClusterConfig(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
 
 
 def unbalanced() -> Placement:
     """Return a placement in which a node has joined but no transfers to it were requested yet."""
     new = MemberRecord(b"i" * 16, 1, b"\x06" * 8, NODE_ROLE, "n6", "127.0.0.1", 7300)
-    return placed(CHARTER, View().with_records([new]))
+    return placed(CONFIG, View().with_records([new]))
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_ring_commit_creates_transfer_requests_for_balance(
     assert due.moves
     mock_observation(monkeypatch, placement)
     assert commit("carts") == len(due.moves)
-    after = placed(CHARTER, sent_views[0])
+    after = placed(CONFIG, sent_views[0])
     assert {
         slot: transfer_request.receiver for slot, transfer_request in after.under_way.items()
     } == due.receivers

@@ -17,7 +17,7 @@ from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import lifecycle
 from dynamo_ray.cluster.directory import StartArguments
-from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.profiles.files import load_stopped
 
 
@@ -83,13 +83,13 @@ def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) 
         limits=pd.Series({"value_bytes": 2e6}),
         times={"grace_s": np.int64(864_000), "timeout_s": Decimal("1.5")},
     )
-    charter = arguments.charter("carts")
-    assert charter_from(json.loads(json.dumps(charter.to_dict()))) == charter
-    has = charter.settings
-    assert (len(charter.members), has.n, has.r, has.w) == (4, 2, 1, 2)
+    config = arguments.config("carts")
+    assert config_from(json.loads(json.dumps(config.to_dict()))) == config
+    has = config.settings
+    assert (len(config.members), has.n, has.r, has.w) == (4, 2, 1, 2)
     assert (has.limits.value_bytes, type(has.limits.value_bytes)) == (2_000_000, int)
     assert (has.times.grace_s, has.times.timeout_s) == (864_000, 1.5)
-    assert [(m.zone, m.weight) for m in charter.members] == [
+    assert [(m.zone, m.weight) for m in config.members] == [
         ("a", 1),
         ("b", 2),
         ("a", 1),
@@ -137,7 +137,7 @@ def test_default_replicas_and_quorums_fit_node_count(
 ) -> None:
     """The defaults of N, R and W shrink to fit a small number of nodes."""
     arguments, _ = started_with(monkeypatch, **given)
-    has = arguments.charter("carts").settings
+    has = arguments.config("carts").settings
     assert (has.n, has.r, has.w) == copies
 
 
@@ -146,7 +146,7 @@ def test_more_nodes_than_partition_replicas_are_refused() -> None:
     with pytest.raises(
         dynamo_ray.SettingsError, match="nodes is 1,000,000,000, but there are only"
     ):
-        StartArguments({}, 10**9, (), ()).charter("carts")
+        StartArguments({}, 10**9, (), ()).config("carts")
 
 
 def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +158,7 @@ def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fleet, "stop", ended.append)
     monkeypatch.setattr(fleet, "detach_ray", lambda: ended.append("Ray"))
     for name, others in (("carts", ["cups"]), ("cups", [])):
-        with lifecycle.Cluster(StartArguments({}, None, (), ()).charter(name), [], "") as cluster:
+        with lifecycle.Cluster(StartArguments({}, None, (), ()).config(name), [], "") as cluster:
             cluster._owns_ray = True
             here[:] = others
             cluster.stop()

@@ -221,7 +221,7 @@ def test_errors_do_not_reveal_token(cluster: Threaded, token: str) -> None:
     with pytest.raises(dynamo_ray.AuthenticationError) as caught:
         connect(address=cluster.address, token=token[:-3])
     assert token[10:20] not in str(caught.value)
-    assert token not in repr(connecting.Way(address="a:1", token=token))
+    assert token not in repr(connecting.ConnectArguments(address="a:1", token=token))
 
 
 def test_invalid_options_are_refused_before_connecting(token: str) -> None:
@@ -310,7 +310,7 @@ class RayElsewhere:
         if self.known is None:
             raise self.problem
         return {
-            "charter": self.known.charter.to_dict(),
+            "charter": self.known.config.to_dict(),
             "secrets": self.known.secrets,
             "view": self.known.view().to_rows(),
             "addresses": [f"{host}:{port}" for host, port in self.known.addresses],
@@ -409,7 +409,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
 
     async def story() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)
-        after.charter, after.secrets = before.charter, before.secrets
+        after.config, after.secrets = before.config, before.secrets
         async with AsyncExitStack() as running:
             async with before:
                 know(before, before.token)
@@ -441,7 +441,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     async def story() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)
         other = Loopback(tmp_path / "c", nodes=3)
-        after.charter, after.secrets = before.charter, before.secrets
+        after.config, after.secrets = before.config, before.secrets
         async with AsyncExitStack() as running:
             async with before:
                 ray_elsewhere.known = before
@@ -506,7 +506,7 @@ def test_wrong_certificate_authority_is_explained(
 
 def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
     ours, theirs = client_token(SECRET), client_token(b"x" * 32)
-    finder = connecting._Finder(connecting.Way("carts"), ours)
+    finder = connecting._Finder(connecting.ConnectArguments("carts"), ours)
     for token, expected in ((theirs, []), (ours, [("127.0.0.1", 7400)])):
         save_profile(Profile("carts", "", ["127.0.0.1:7400"], token))
         assert asyncio.run(finder()) == expected
@@ -515,7 +515,7 @@ def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
 def test_address_lookup_uses_ray_if_there_is_no_profile(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
-    finder = connecting._Finder(connecting.Way("carts"), token)
+    finder = connecting._Finder(connecting.ConnectArguments("carts"), token)
     ray_elsewhere.known = cluster.cluster
     assert asyncio.run(finder()) == cluster.cluster.addresses
     assert asyncio.run(finder()) == cluster.cluster.addresses, "expected the cached addresses"

@@ -17,7 +17,7 @@ from dynamo_ray.client.bulk_write import Tally, WriteOptions
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.cluster import datasets as module
 from dynamo_ray.cluster import lifecycle as clusters
-from dynamo_ray.cluster.connecting import Way
+from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.cluster.datasets import (
     Reading,
     Writing,
@@ -54,8 +54,8 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
         yield threaded
 
 
-def way(threaded: Threaded) -> Way:
-    return Way(address=",".join(threaded.address), token=threaded.cluster.token)
+def way(threaded: Threaded) -> ConnectArguments:
+    return ConnectArguments(address=",".join(threaded.address), token=threaded.cluster.token)
 
 
 def rows_of(read: Reading, partitions: Any = range(256)) -> list[tuple[bytes, Any]]:

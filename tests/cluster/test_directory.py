@@ -29,13 +29,13 @@ from dynamo_ray.cluster.directory import (
     save_defaults,
     undo,
 )
-from dynamo_ray.core.membership.cluster_config import FORMAT, charter_from
+from dynamo_ray.core.membership.cluster_config import FORMAT, config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, WrongTypeError
-from dynamo_ray.profiles.files import CHARTER_FILE
+from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk
@@ -87,7 +87,7 @@ def test_node_memory_setting_persists_until_changed(tmp_path: Path) -> None:
 
     assert [start(), start("2GB"), start()] == ["", "2GB", "2GB"]
     assert [start("30%"), start()] == ["30%", "30%"]
-    path = tmp_path / CHARTER_FILE
+    path = tmp_path / CONFIG_FILE
     assert path.stat().st_mode & 0o777 == 0o600 and [*tmp_path.iterdir()] == [path]
 
 
@@ -95,7 +95,7 @@ def test_node_memory_does_not_change_cluster_file_format(tmp_path: Path) -> None
     plain, full = tmp_path / "plain", tmp_path / "full"
     create_or_read(plain, "x", arguments())
     create_or_read(full, "x", StartArguments({}, None, (), (), node_memory="2GB"))
-    first, second = (json.loads((one / CHARTER_FILE).read_text()) for one in (plain, full))
+    first, second = (json.loads((one / CONFIG_FILE).read_text()) for one in (plain, full))
     assert second.keys() - first.keys() == {"node_memory"} and second["format"] == first["format"]
 
 
@@ -117,7 +117,7 @@ def test_encryption_changed_at_runtime_is_saved_for_same_cluster(tmp_path: Path)
     cluster = create_or_read(
         tmp_path / "x", "x", StartArguments({}, None, (), (), node_memory="2GB")
     )
-    cluster_id = cluster.charter.cluster_id
+    cluster_id = cluster.config.cluster_id
     assert keep_encryption(tmp_path / "x", cluster_id, "/tls")
     assert (encryption_in(tmp_path / "x"), read_stored(tmp_path / "x").node_memory) == (
         "/tls",
@@ -151,30 +151,30 @@ def test_running_cluster_refuses_other_node_memory() -> None:
 
 
 def test_new_cluster_combines_given_settings_with_defaults() -> None:
-    charter = arguments(
-        {"n": 2, "r": 1, "w": 1, "times": {"tick_s": 0.2}}, zones=("a", "b")
-    ).charter("x")
-    assert (charter.settings.n, charter.settings.r, charter.settings.w) == (2, 1, 1)
-    assert charter.settings.times.tick_s == 0.2
-    assert charter.settings.durability == "written"
-    assert [(m.name, m.zone) for m in charter.members][:3] == [
+    config = arguments({"n": 2, "r": 1, "w": 1, "times": {"tick_s": 0.2}}, zones=("a", "b")).config(
+        "x"
+    )
+    assert (config.settings.n, config.settings.r, config.settings.w) == (2, 1, 1)
+    assert config.settings.times.tick_s == 0.2
+    assert config.settings.durability == "written"
+    assert [(m.name, m.zone) for m in config.members][:3] == [
         ("n1", "a"),
         ("n2", "b"),
         ("n3", "a"),
     ]
-    assert len(charter.members) == 5
+    assert len(config.members) == 5
 
 
 def test_spaces_around_zone_names_are_ignored() -> None:
-    charter = arguments(nodes=3, zones=("a ", "b\n", "a")).charter("x")
-    assert [member.zone for member in charter.members] == ["a", "b", "a"]
+    config = arguments(nodes=3, zones=("a ", "b\n", "a")).config("x")
+    assert [member.zone for member in config.members] == ["a", "b", "a"]
     with pytest.raises(SettingsError, match="cannot be a zone's name"):
-        arguments(zones=("a\nb",)).charter("x")
+        arguments(zones=("a\nb",)).config("x")
     # Earlier releases kept the spaces. The same arguments must still match such a cluster.
     members = tuple(
-        replace(member, zone=" b" if member.zone == "b" else "a") for member in charter.members
+        replace(member, zone=" b" if member.zone == "b" else "a") for member in config.members
     )
-    arguments(zones=("a", " b")).check(replace(charter, members=members))
+    arguments(zones=("a", " b")).check(replace(config, members=members))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_spaces_around_zone_names_are_ignored() -> None:
 )
 def test_inconsistent_settings_are_refused(wrong: StartArguments) -> None:
     with pytest.raises(SettingsError):
-        wrong.charter("x")
+        wrong.config("x")
 
 
 OLD = arguments({"n": 1, "r": 1, "w": 1, "limits": {"key_bytes": 99}}, 3, ("a", "b"), (1, 2, 1))
@@ -202,7 +202,7 @@ OLD = arguments({"n": 1, "r": 1, "w": 1, "limits": {"key_bytes": 99}}, 3, ("a", 
     ids=str,
 )
 def test_existing_cluster_accepts_matching_settings(same: StartArguments) -> None:
-    same.check(OLD.charter("x"))
+    same.check(OLD.config("x"))
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_existing_cluster_accepts_matching_settings(same: StartArguments) -> Non
 )
 def test_existing_cluster_refuses_different_settings(other: StartArguments, word: str) -> None:
     with pytest.raises(SettingsError, match=r"was created with|runs with|times has") as caught:
-        other.check(OLD.charter("x"))
+        other.check(OLD.config("x"))
     assert word in str(caught.value)
 
 
@@ -237,18 +237,18 @@ def on(
 
 
 def test_new_cluster_places_one_node_on_each_machine(tmp_path: Path) -> None:
-    charter = create_or_read(tmp_path, "carts", on(THREE)).charter
-    placed = [(m.name, m.machine, m.zone) for m in charter.members]
+    config = create_or_read(tmp_path, "carts", on(THREE)).config
+    placed = [(m.name, m.machine, m.zone) for m in config.members]
     assert placed == [("n1", "x", "a"), ("n2", "y", "b"), ("n3", "z", "c")]
     again = check_start(tmp_path, "carts", arguments())
-    assert again == charter == charter_from(charter.to_dict())
-    assert again.ring().epoch == charter.ring().epoch
+    assert again == config == config_from(config.to_dict())
+    assert again.ring().epoch == config.ring().epoch
 
 
 def test_replicas_are_on_distinct_machines_with_two_nodes_each() -> None:
-    charter = on(THREE, nodes=6).charter("x")
-    assert [m.machine for m in charter.members] == ["x", "y", "z"] * 2
-    ring, at = charter.ring(), {m.node: m.machine for m in charter.members}
+    config = on(THREE, nodes=6).config("x")
+    assert [m.machine for m in config.members] == ["x", "y", "z"] * 2
+    ring, at = config.ring(), {m.node: m.machine for m in config.members}
     for partition in range(ring.partitions):
         assert len({at[node] for node in ring.owners(partition)}) == 3
 
@@ -267,7 +267,7 @@ def test_replicas_are_on_distinct_machines_with_two_nodes_each() -> None:
 )
 def test_settings_not_fitting_machines_are_refused(wrong: StartArguments, words: str) -> None:
     with pytest.raises(SettingsError, match=words):
-        wrong.charter("x")
+        wrong.config("x")
 
 
 def each(count: int | str, machines: tuple[Machine, ...] = (), **more: Any) -> StartArguments:
@@ -279,9 +279,9 @@ def each(count: int | str, machines: tuple[Machine, ...] = (), **more: Any) -> S
 @pytest.mark.parametrize("count", [16, "cores"])
 def test_replicas_are_on_distinct_machines_with_16_nodes_each(count: int | str) -> None:
     machines = tuple(replace(machine, cores=16) for machine in THREE)
-    charter = each(count, machines).charter("x")
-    assert [m.machine for m in charter.members] == ["x", "y", "z"] * 16
-    ring, at = charter.ring(), {m.node: m.machine for m in charter.members}
+    config = each(count, machines).config("x")
+    assert [m.machine for m in config.members] == ["x", "y", "z"] * 16
+    ring, at = config.ring(), {m.node: m.machine for m in config.members}
     owned = dict.fromkeys(at, 0)
     for partition in range(ring.partitions):
         assert len({at[node] for node in ring.owners(partition)}) == 3
@@ -294,11 +294,11 @@ def test_cores_option_gives_one_node_per_core(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(founding, "cores", lambda: 16)
-    assert len(each("cores").charter("x").members) == 16
-    assert len(each(4).charter("x").members) == 4
-    assert each("cores", settings={"partitions": 8}).charter("x").settings.partitions == 8
+    assert len(each("cores").config("x").members) == 16
+    assert len(each(4).config("x").members) == 4
+    assert each("cores", settings={"partitions": 8}).config("x").settings.partitions == 8
     with pytest.raises(SettingsError, match=r"n is 3 .*, but there are only 2 nodes"):
-        each(2).charter("x")
+        each(2).config("x")
 
 
 def test_restart_after_core_count_change_keeps_nodes(
@@ -309,17 +309,17 @@ def test_restart_after_core_count_change_keeps_nodes(
     first = create_or_read(tmp_path, "x", each("cores"))
     monkeypatch.setattr(founding, "cores", lambda: 64)
     for same in (each("cores"), each(4), arguments(), arguments(nodes=4)):
-        assert create_or_read(tmp_path, "x", same).charter == first.charter
+        assert create_or_read(tmp_path, "x", same).config == first.config
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=4, not 5"):
         create_or_read(tmp_path, "x", each(5))
 
 
 def test_nodes_per_machine_must_match_existing_node_count() -> None:
-    charter = arguments(nodes=5).charter("x")
-    assert "nodes_per_machine" not in charter.to_dict()
-    each(5).check(charter)
+    config = arguments(nodes=5).config("x")
+    assert "nodes_per_machine" not in config.to_dict()
+    each(5).check(config)
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=5, not cores"):
-        each("cores").check(charter)
+        each("cores").check(config)
 
 
 @pytest.mark.parametrize(
@@ -341,7 +341,7 @@ def test_invalid_nodes_per_machine_is_refused(wrong: StartArguments, words: str)
 
 
 def test_start_tolerates_some_missing_machines_but_not_all() -> None:
-    known = placed(on(THREE).charter("carts"), View())
+    known = placed(on(THREE).config("carts"), View())
     assert absent_nodes(known, THREE, "ray") == []
     assert absent_nodes(known, THREE[1:], "ray") == ["n1"]
     strangers = [Machine("q", "a", "192.0.2.9")]
@@ -352,7 +352,7 @@ def test_start_tolerates_some_missing_machines_but_not_all() -> None:
 
 def test_single_machine_cluster_is_refused_on_several_machines() -> None:
     """A cluster created on one machine cannot start on several, since its data could be on any."""
-    known = placed(arguments().charter("carts"), View())
+    known = placed(arguments().config("carts"), View())
     assert absent_nodes(known, [], "ray") == absent_nodes(known, THREE[:1], "ray") == []
     with pytest.raises(SettingsError, match="was created on one machine"):
         absent_nodes(known, THREE, "ray")
@@ -372,11 +372,11 @@ def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> No
     keeper = RealDisk(disks["z"] / "n3")
     keeper.lock("LOCK")
     undo(founded, do_on)
-    assert all(disk.exists() for disk in disks.values()) and (folder / CHARTER_FILE).exists()
+    assert all(disk.exists() for disk in disks.values()) and (folder / CONFIG_FILE).exists()
     keeper.close()
     undo(founded, do_on)
     assert not any(disk.exists() for disk in disks.values())
-    assert not (folder / CHARTER_FILE).exists()
+    assert not (folder / CONFIG_FILE).exists()
 
 
 def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
@@ -388,7 +388,7 @@ def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
         def begin(folder: Path = folder, all_found: Any = all_found, gate: Any = gate) -> None:
             gate.wait(5)
             founded = create_or_read(folder, "carts", arguments())
-            all_found.append((founded.charter, founded.secrets))
+            all_found.append((founded.config, founded.secrets))
 
         threads = [threading.Thread(target=begin) for _ in range(4)]
         for thread in threads:
@@ -397,15 +397,15 @@ def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
             thread.join(10)
         assert len(all_found) == 4
         assert all(one == all_found[0] for one in all_found)
-        assert [path.name for path in folder.iterdir()] == [CHARTER_FILE]
+        assert [path.name for path in folder.iterdir()] == [CONFIG_FILE]
 
 
 def identity_of(folder: Path, name: str, **changes: Any) -> None:
     """Write the identity file of node `name`, with `changes` overriding its fields."""
     founded = create_or_read(folder, "carts", arguments())
-    member = founded.charter.member(name)
+    member = founded.config.member(name)
     given = {
-        "cluster_id": founded.charter.cluster_id,
+        "cluster_id": founded.config.cluster_id,
         "node_id": member.node,
         "name": name,
         "partitions": 256,
@@ -433,7 +433,7 @@ def test_start_check_refuses_unsuitable_data_directory(tmp_path: Path) -> None:
 
 def test_cluster_file_of_newer_version_is_refused(tmp_path: Path) -> None:
     create_or_read(tmp_path, "carts", arguments())
-    path = tmp_path / CHARTER_FILE
+    path = tmp_path / CONFIG_FILE
     path.write_text(path.read_text().replace(f'"format": {FORMAT}', f'"format": {FORMAT + 1}'))
     with pytest.raises(DataDirectoryError, match="start the cluster with a newer release"):
         check_start(tmp_path, "carts", arguments())
@@ -456,7 +456,7 @@ def test_undone_creation_allows_different_settings(tmp_path: Path) -> None:
     undo(founded)
     assert list(tmp_path.iterdir()) == []
     again = create_or_read(tmp_path, "carts", arguments(nodes=5))
-    assert len(again.charter.members) == 5
+    assert len(again.config.members) == 5
 
 
 def test_existing_or_running_cluster_is_not_undone(
@@ -465,19 +465,19 @@ def test_existing_or_running_cluster_is_not_undone(
     monkeypatch.setattr(founding, "UNDO_S", 0.1)
     founded = create_or_read(tmp_path, "carts", arguments())
     undo(create_or_read(tmp_path, "carts", arguments()))
-    assert (tmp_path / CHARTER_FILE).exists(), "a cluster that existed before must be kept"
+    assert (tmp_path / CONFIG_FILE).exists(), "a cluster that existed before must be kept"
     disk = RealDisk(tmp_path / "n3")
     disk.lock("LOCK")
     undo(founded)
-    assert (tmp_path / CHARTER_FILE).exists(), "a cluster with a running node must be kept"
+    assert (tmp_path / CONFIG_FILE).exists(), "a cluster with a running node must be kept"
     disk.close()
 
 
 def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
     founded = create_or_read(tmp_path, "carts", arguments())
-    member = founded.charter.member("n1")
+    member = founded.config.member("n1")
     opening = OpenOptions(
-        founded.charter.cluster_id, member.node, b"", "n1", 256, "written", "boot", 1, True
+        founded.config.cluster_id, member.node, b"", "n1", 256, "written", "boot", 1, True
     )
     for write in (False, True):
         store = Store.open(RealDisk(tmp_path / "n1"), opening)
@@ -488,7 +488,7 @@ def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
         store.close()
         assert has_records(tmp_path / "n1") is write, "a log without writes counts as empty"
     undo(founded)
-    assert (tmp_path / CHARTER_FILE).exists() and (tmp_path / "n1").is_dir()
+    assert (tmp_path / CONFIG_FILE).exists() and (tmp_path / "n1").is_dir()
 
 
 def test_host_of_other_machine_is_refused() -> None:

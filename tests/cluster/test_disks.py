@@ -80,11 +80,11 @@ class Hosts:
         """Create a stopped cluster on a, b and c, where c has replaced a machine that is gone."""
         machines = [Machine(name, "", "") for name in ("a", "b", "gone")]
         arguments = StartArguments({"partitions": 16}, None, (), (), machines, spread=spread)
-        charter = create_or_read(self.folder, "far", arguments).charter
+        config = create_or_read(self.folder, "far", arguments).config
         new = MemberRecord(b"1", 1, bytes(8), "node", "n4", "h", 1, machine="c")
-        view = View(ends={charter.member("n3").node: new.member}).with_records([new])
+        view = View(ends={config.member("n3").node: new.member}).with_records([new])
         for host, name in (("a", "n1"), ("b", "n2"), ("c", "n4")):
-            node = self.add_node(host, name, charter.cluster_id, view)
+            node = self.add_node(host, name, config.cluster_id, view)
             disk_names.inspect(node.parent, host * spread)
 
     def delete(self) -> None:

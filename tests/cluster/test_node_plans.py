@@ -15,7 +15,7 @@ from dynamo_ray.cluster.node_plans import (
     replace_planner,
     weight_planner,
 )
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
@@ -23,7 +23,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
 
 MEMBERS = tuple(Member(bytes([i]) * 8, f"n{i}", "z", 2.0) for i in range(1, 6))
-PLACEMENT = placed(Charter(b"c" * 16, "carts", Settings(partitions=16), MEMBERS), View())
+PLACEMENT = placed(ClusterConfig(b"c" * 16, "carts", Settings(partitions=16), MEMBERS), View())
 UP = {member.name: "up" for member in MEMBERS}
 RING = PLACEMENT.ring
 

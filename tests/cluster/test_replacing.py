@@ -11,7 +11,7 @@ from dynamo_ray.actors import fleet, placement, pool
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, LATEST
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
@@ -35,7 +35,9 @@ class Fake(NodeChanges):
             Member(bytes([i]) * 8, f"n{i}", machine.zone, 1.0, machine.name)
             for i, machine in enumerate(machines[: len(zones)] * each, 1)
         )
-        self.known = placed(Charter(b"c" * 16, "carts", Settings(partitions=64), members), View())
+        self.known = placed(
+            ClusterConfig(b"c" * 16, "carts", Settings(partitions=64), members), View()
+        )
         self.moved = 0
         self.installed = {"installed": "0.6.0", "installed_level": LATEST}
         patch.setattr(fleet, "locate", lambda name: None)
@@ -158,7 +160,7 @@ def test_draining_the_last_node_of_a_place_warns(zones, each, words, monkeypatch
     monkeypatch.setattr(fleet, "set_weight", lambda *_: None)
     members = cluster.known.ring.members
     drained = tuple(replace(one, weight=0.0) if one.name == "n6" else one for one in members)
-    cluster.known = placed(replace(cluster.known.charter, members=drained), View())
+    cluster.known = placed(replace(cluster.known.config, members=drained), View())
     with warnings.catch_warnings(action="error"):
         cluster.drain_node("n2")
     with pytest.warns(RuntimeWarning, match=words):

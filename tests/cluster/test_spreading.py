@@ -52,8 +52,8 @@ def ray_node(address: str, name: str = "", host: str = "") -> RayNode:
     [(0, None, 256), (0, 64, 512), (3, None, 1024), (256, None, 2048), (100, 1000, 8192)],
 )
 def test_default_partitions(machines: int, nodes: int | None, partitions: int) -> None:
-    assert arguments(machines, nodes).charter("c").settings.partitions == partitions
-    assert arguments(machines, nodes, partitions=400).charter("c").settings.partitions == 400
+    assert arguments(machines, nodes).config("c").settings.partitions == partitions
+    assert arguments(machines, nodes, partitions=400).config("c").settings.partitions == 400
 
 
 def test_default_partitions_stay_within_limit_of_native_log_encoder() -> None:
@@ -63,16 +63,16 @@ def test_default_partitions_stay_within_limit_of_native_log_encoder() -> None:
 
 @pytest.mark.slow
 def test_256_nodes_have_nearly_equal_shares() -> None:
-    slots = arguments(256).charter("c").ring().slots
+    slots = arguments(256).config("c").ring().slots
     assert max(Counter(slots).values()) <= 1.1 * len(slots) / 256
 
 
 def test_each_node_has_a_coordinator_only_on_several_machines() -> None:
-    nodes = arguments(100).charter("c").members
+    nodes = arguments(100).config("c").members
     assert default_pool(nodes[1:]) == {f"c{i}": f"m{i}" for i in range(2, 101)}
     named = [replace(nodes[0], name="big"), replace(nodes[1], name="n0")]
     assert default_pool(named) == {"c-big": "m1", "c-n0": "m2"}
-    local = arguments(0, 8).charter("c").members
+    local = arguments(0, 8).config("c").members
     assert default_pool(local) == {"c1": "", "c2": ""}
     assert len(default_pool(local, "cores")) == 4
 
@@ -84,19 +84,19 @@ def test_notice_is_for_several_copies_on_one_machine() -> None:
 
 @pytest.mark.parametrize(("nodes", "ending"), [(3, "in 'b' and in 'c'"), (4, "in 'c'"), (5, "")])
 def test_join_names_the_zones_that_need_a_node_too(nodes: int, ending: str) -> None:
-    ring = arguments(nodes, partitions=16).charter("c").ring()
+    ring = arguments(nodes, partitions=16).config("c").ring()
     new = node_plans.new_member("new", "abc"[nodes % 3], machine="new")
     notice = node_plans.zone_notice(node_plans.add_planner(new)(ring, {}))
     assert notice.rpartition("add a node ")[2] == ending
 
 
 def test_plan_of_a_join_is_reused_only_while_it_applies() -> None:
-    charter, new = arguments(3, partitions=16).charter("c"), Member(bytes(8), "n4", "a", 1.0, "m4")
-    shown = node_plans.add_planner(new)(charter.ring(), {})
-    assert node_plans.add_planner(new)(placed(charter, View()).ring, {}) is shown
+    config, new = arguments(3, partitions=16).config("c"), Member(bytes(8), "n4", "a", 1.0, "m4")
+    shown = node_plans.add_planner(new)(config.ring(), {})
+    assert node_plans.add_planner(new)(placed(config, View()).ring, {}) is shown
     record = MemberRecord(bytes(16), 1, new.node, NODE_ROLE, "n4", "h", 1, "a", 1.0, "m4")
     joined, drained = (
-        placed(charter, View().with_records([replace(record, weight=weight)])).ring
+        placed(config, View().with_records([replace(record, weight=weight)])).ring
         for weight in (1.0, 0.0)
     )
     assert node_plans.balance_planner(shown)(joined, {}).after is shown.after
@@ -132,10 +132,10 @@ def test_unusable_disk_is_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_named", [False, True])
 def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: bool) -> None:
     disk_names.inspect(tmp_path, "other" * is_named)
-    charter = arguments(3, partitions=16).charter("c")
-    info = fleet.ClusterInfo(charter, View(), [bytes(32)], spread_dir=str(tmp_path))
+    config = arguments(3, partitions=16).config("c")
+    info = fleet.ClusterInfo(config, View(), [bytes(32)], spread_dir=str(tmp_path))
     founding = info.founding() | {"first_start": False}
-    actor = NodeActor(founding, fleet.row_of(charter.members[0]), str(tmp_path / "n1"), "127.0.0.1")
+    actor = NodeActor(founding, fleet.row_of(config.members[0]), str(tmp_path / "n1"), "127.0.0.1")
     try:
         assert "on the disk named 'm1'" in actor.describe(30)["problem"]
     finally:
@@ -152,7 +152,7 @@ def test_spread_is_fixed_at_creation(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="created on one machine"):
         directory.check_start(tmp_path / "b", "c", spread)
     with pytest.raises(SettingsError, match="--spread found 2"):
-        replace(arguments(2), spread=True).charter("c")
+        replace(arguments(2), spread=True).config("c")
 
 
 def test_brief_status_has_only_what_is_new_in_the_view() -> None:

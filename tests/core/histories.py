@@ -14,7 +14,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -45,7 +45,7 @@ def node_id(letter: str) -> bytes:
 
 def placement(ring: Ring, settings: Settings) -> Placement:
     """Return the initial placement of a cluster that was created with this ring."""
-    return Placement(Charter(bytes(16), "carts", settings, ring.members), View(), ring, ring)
+    return Placement(ClusterConfig(bytes(16), "carts", settings, ring.members), View(), ring, ring)
 
 
 def incarnation(number: int) -> bytes:

@@ -95,7 +95,11 @@ def test_no_message_outlives_the_wait_of_any_node(timeout_s, linger_s):
         for step in steps(first, wanted):
             lifetime_s = step.times.timeout_max_s + 2 * step.times.linger_s
             for other in running:
-                assert lifetime_s < other.times.message_s <= step.times.message_s
+                assert (
+                    lifetime_s
+                    < other.times.max_message_lifetime_s
+                    <= step.times.max_message_lifetime_s
+                )
             running = [step]
         assert running == [wanted]
 

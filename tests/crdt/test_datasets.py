@@ -7,7 +7,7 @@ import pytest
 
 from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_contents
 from dynamo_ray.client.bulk_write import WriteOptions
-from dynamo_ray.cluster.connecting import Way
+from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
 from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.core.settings import Settings
@@ -37,7 +37,7 @@ def client(cluster):
 
 
 def way(cluster):
-    return Way(address=",".join(cluster.address), token=cluster.cluster.token)
+    return ConnectArguments(address=",".join(cluster.address), token=cluster.cluster.token)
 
 
 def rows_of(cluster, prefix, siblings="error", codec=None):

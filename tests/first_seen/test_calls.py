@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.first_seen import client as first_seen
 from dynamo_ray.first_seen.logic.keys import SEAL
-from dynamo_ray.first_seen.logic.messages import ClientClaim
+from dynamo_ray.first_seen.logic.messages import AddKeys
 from tests.support.loopback import Loopback, run
 
 
@@ -293,7 +293,7 @@ def test_set_that_is_written_back_from_a_copy_is_not_served_from_the_cache(tmp_p
 
 def test_coordinators_of_an_earlier_release_are_named_as_the_cause(tmp_path, monkeypatch):
     async def scenario(cluster, exact):
-        monkeypatch.delitem(encoding._BY_KIND, ClientClaim.KIND)
+        monkeypatch.delitem(encoding._BY_KIND, AddKeys.KIND)
         with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
             await exact.first_seen(["a"])
 
@@ -305,7 +305,7 @@ def test_coordinators_of_an_earlier_release_are_named_as_the_cause(tmp_path, mon
 )
 def test_malformed_claim_is_rejected(fields):
     with pytest.raises(encoding.BadMessageError, match="first_seen is malformed"):
-        encoding.from_fields(ClientClaim.KIND, fields)
+        encoding.from_fields(AddKeys.KIND, fields)
 
 
 def test_int_of_any_length_is_hashed_as_its_decimal_text():

@@ -13,7 +13,7 @@ from dynamo_ray.first_seen.logic import cache, log, segments
 from dynamo_ray.first_seen.logic.callers import claimant, named_claimant
 from dynamo_ray.first_seen.logic.index import RECORD_BYTES, ClaimIndex
 from dynamo_ray.first_seen.logic.log import Append, Read, SeenLog
-from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Claim
 
 LOST = Refused(Code.UNKNOWN)
@@ -60,7 +60,7 @@ def finish(machine, effect, result):
 def ask(machine, stored, who, keys):
     machine.on_claim("me", claim(who, keys), 1)
     answer = settle(machine, stored)["me"]
-    return list(answer.flags) if isinstance(answer, Claimed) else answer
+    return list(answer.flags) if isinstance(answer, KeysAdded) else answer
 
 
 def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
@@ -100,14 +100,14 @@ def test_segment_that_was_appended_during_a_read_is_not_skipped():
     for page in ([stored[0]], [None, stored[2]]):  # the gets of a page are not one snapshot
         machine.advance(0)
         machine.on_read(page)
-    assert settle(machine, stored) == {"a": Claimed(b"\0")}
+    assert settle(machine, stored) == {"a": KeysAdded(b"\0")}
 
 
 def test_known_keys_are_answered_without_a_request():
     machine, stored = SeenLog(2**20), {}
     ask(machine, stored, b"a", [1, 2])
     machine.on_claim("b", claim(b"b", [2, 1]), 1)
-    assert machine.advance(0) == [Reply("b", Claimed(b"\0\0"))]
+    assert machine.advance(0) == [Reply("b", KeysAdded(b"\0\0"))]
 
 
 def test_rerun_of_a_task_gets_each_of_its_keys_once_however_it_batches_them():
@@ -134,7 +134,7 @@ def test_each_key_is_granted_to_exactly_one_call_whichever_coordinators_serve_it
         for effect in [*effects, *machine.advance(0)]:
             if not isinstance(effect, Reply):
                 in_flight.append([machine, effect])
-            elif isinstance(effect.message, Claimed):
+            elif isinstance(effect.message, KeysAdded):
                 answers[effect.to].add(effect.message.flags)
 
     for _ in range(400):
@@ -181,8 +181,8 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
         assert (machine.index.count - before) * 16 < 2 * log.STEP_BYTES
         *more, effect = machine.advance(2)
         replies += more
-    assert replies == [Reply("early", Claimed(None))] and reads < 20
-    assert machine.on_appended(True) == [Reply("late", Claimed(b"\0\1"))]
+    assert replies == [Reply("early", KeysAdded(None))] and reads < 20
+    assert machine.on_appended(True) == [Reply("late", KeysAdded(b"\0\1"))]
 
 
 def test_claim_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():

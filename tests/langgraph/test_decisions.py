@@ -7,9 +7,9 @@ from dynamo_ray.langgraph.admission import NULL_TASK, Refusal, Write, position_o
 from dynamo_ray.langgraph.layout import ThreadKeys, parse_page
 from dynamo_ray.langgraph.threads import garbage, paging
 from dynamo_ray.langgraph.threads.records import (
+    BlobRef,
     CheckpointEntry,
     Head,
-    Large,
     Paged,
     WritesEntry,
     decode_head,
@@ -114,7 +114,7 @@ def test_append_numbers_large_values_and_bounds_a_commit():
     head = claimed(EMPTY, "me")._replace(value_count=3)
     big = bytes(paging.INLINE_BYTES + 1)
     appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
-    assert list(appended.values) == [Large(1, 3, len(big)), Large(1, 4, len(big))]
+    assert list(appended.values) == [BlobRef(1, 3, len(big)), BlobRef(1, 4, len(big))]
     assert appended.head.value_count == 5
     assert decode_head(encode_head(appended.head)) == appended.head
     many = paging.append(head, [writes("a", big[1:])] * 1000)
@@ -143,12 +143,12 @@ def test_head_stays_small_however_many_writes_a_checkpoint_has():
 
 
 def piece(epoch, number, area="values"):
-    return KEYS.pieces(area, Large(epoch, number, 1))[0]
+    return KEYS.pieces(area, BlobRef(epoch, number, 1))[0]
 
 
 def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
     head = EMPTY._replace(epoch=2, value_count=2, staging_area="staged")
-    entries = [writes("a", Large(1, 0, 1)), checkpoint("a", channels={"x": Large(2, 0, 1)})]
+    entries = [writes("a", BlobRef(1, 0, 1)), checkpoint("a", channels={"x": BlobRef(2, 0, 1)})]
     pages = {
         area: KEYS.page(area, "", 1, ["a"], Paged(1, "a", 1))
         for area in ("pages", "staged", "values", "old")
@@ -179,7 +179,7 @@ def test_prune_keeps_the_latest_checkpoint_of_each_namespace_with_its_writes():
 
 
 def test_prune_hides_ancestors_back_to_the_snapshot_of_each_delta_channel():
-    seeds = {"x": Large(1, 0, 1), "other": Large(1, 1, 1)}
+    seeds = {"x": BlobRef(1, 0, 1), "other": BlobRef(1, 1, 1)}
     log = numbered(
         checkpoint("a"),
         checkpoint("b", "a", channels=seeds, replays=("y",)),

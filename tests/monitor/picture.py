@@ -68,7 +68,7 @@ async def main(path: str) -> None:
     """Run the cluster, kill a node and save the screenshot to `path`."""
     with TemporaryDirectory() as folder:
         cluster = Loopback(Path(folder))
-        cluster.charter = replace(cluster.charter, name="carts")
+        cluster.config = replace(cluster.config, name="carts")
 
         async def opens() -> tuple[Session, str]:
             session = Session(cluster.addresses, cluster.credentials)

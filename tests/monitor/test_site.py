@@ -100,7 +100,7 @@ def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
             async with old:
                 await until(lambda: "up" in _up(served).values(), 10)
             async with new:
-                await until(lambda: _cluster_seen(served) == new.charter.cluster_id.hex(), 20)
+                await until(lambda: _cluster_seen(served) == new.config.cluster_id.hex(), 20)
                 await until(lambda: set(_up(served).values()) == {"up"}, 10)
                 assert "down" not in {run.state for run in served.watch.history.runs["n1"]}
                 assert served.access.token == token_for(new.token)

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.machines import cluster as clusters
 from benchmarks.machines.cores import new_model
-from benchmarks.machines.shape import charter_of
+from benchmarks.machines.shape import config_of
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.fairness import BACKLOG_FACTOR, SMALL_KEYS
@@ -75,9 +75,9 @@ class Overload:
 
 @pytest.fixture
 def overload(monkeypatch):
-    charter = charter_of(3)
-    settings = replace(charter.settings, limits=Limits(in_flight=LIMIT))
-    monkeypatch.setattr(clusters, "charter_of", lambda *_: replace(charter, settings=settings))
+    config = config_of(3)
+    settings = replace(config.settings, limits=Limits(in_flight=LIMIT))
+    monkeypatch.setattr(clusters, "config_of", lambda *_: replace(config, settings=settings))
     with new_model() as model:
         yield Overload(model)
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, claim, partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -38,7 +38,7 @@ compiled = pytest.mark.skipif(module() is None, reason="the C library is not bui
 
 NODES = [bytes([i]) * 8 for i in (1, 2, 3, 4)]
 MEMBERS = tuple(Member(node, f"n{i}") for i, node in enumerate(NODES))
-CHARTER = Charter(bytes(16), "front", SETTINGS, MEMBERS)
+CONFIG = ClusterConfig(bytes(16), "front", SETTINGS, MEMBERS)
 RING = claim(MEMBERS, SETTINGS.partitions, SETTINGS.n)
 TWO = RequestOptions(2, False)
 
@@ -79,7 +79,7 @@ class Cluster:
     def __init__(self, clock: Clock, with_fast_path: bool) -> None:
         self.clock = clock
         self.nodes = {node: Served(node, ring=RING) for node in NODES}
-        self.server = CoordinatorServer(CHARTER, [b"s" * 32], b"c" * 8, View())
+        self.server = CoordinatorServer(CONFIG, [b"s" * 32], b"c" * 8, View())
         if not with_fast_path:
             self.server._fast_path = None
         # The fast path counts requests and the slow path groups, so disable the concurrency limit.
@@ -571,8 +571,8 @@ def test_fast_path_leaves_requests_over_a_limit_to_the_state_machine(
 ) -> None:
     """The coordinator must enforce the limit itself, because the test's nodes would not."""
     limits = Limits(key_bytes=20, value_bytes=100, batch_keys=3, batch_bytes=250)
-    charter = replace(CHARTER, settings=replace(SETTINGS, limits=limits))
-    monkeypatch.setitem(globals(), "CHARTER", charter)
+    config = replace(CONFIG, settings=replace(SETTINGS, limits=limits))
+    monkeypatch.setitem(globals(), "CONFIG", config)
 
     async def scenario() -> None:
         answers = []

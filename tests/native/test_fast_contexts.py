@@ -21,7 +21,7 @@ from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, clock_of, decod
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import HEADER_BYTES
 from tests.native.test_coordinator_fast_path import (
-    CHARTER,
+    CONFIG,
     NODES,
     RING,
     Clock,
@@ -125,9 +125,9 @@ def forgeries(token: bytes) -> list[bytes]:
         *flipped,
         *(token[:size] for size in range(1, len(token))),
         token + b"\0",
-        ContextKeys(CHARTER.cluster_id, [b"s" * 32]).seal(b"other key", clock),
+        ContextKeys(CONFIG.cluster_id, [b"s" * 32]).seal(b"other key", clock),
         token[:2] + ContextKeys(b"x" * 16, [b"s" * 32]).seal(b"key", clock)[2:],
-        token[:2] + ContextKeys(CHARTER.cluster_id, [b"t" * 32]).seal(b"key", clock)[2:],
+        token[:2] + ContextKeys(CONFIG.cluster_id, [b"t" * 32]).seal(b"key", clock)[2:],
     ]
 
 

@@ -70,7 +70,7 @@ class Peer:
     async def of(cls, cluster):
         peer = cls()
         peer.node = cluster.nodes["n1"]
-        credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
+        credentials = peer_credentials(cluster.secrets[0], cluster.config.cluster_id)
         peer.connection = await connect(HOST, peer.node.record.port, credentials)
         await peer.mint(b"first", b"creates the log's segment")
         return peer

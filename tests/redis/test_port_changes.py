@@ -69,14 +69,14 @@ class FakeCluster:
     """A running cluster of one node and one coordinator, which obeys the setting at once."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.charter = folder, start(folder).charter
+        self.folder, self.config = folder, start(folder).config
         self.node = {"state": "up", "data_dir": str(folder / "n1")}
         self.revisions = {"n1": FIRST_REVISION, "c1": FIRST_REVISION}
         self.answers = True
 
     @property
     def port(self):
-        return port_setting.read(self.charter.cluster_id)
+        return port_setting.read(self.config.cluster_id)
 
     def locate(self, cluster):
         roles = {"n1": "node", "c1": "coordinator"}
@@ -84,7 +84,7 @@ class FakeCluster:
             MemberRecord(b"1", revision, bytes(8), roles[name], name, HOST, 7)
             for name, revision in self.revisions.items()
         )
-        return fleet.ClusterInfo(self.charter, view, [b"s"])
+        return fleet.ClusterInfo(self.config, view, [b"s"])
 
     def members(self, cluster, *roles):
         call = SimpleNamespace(remote=lambda function, *args: function(None, *args))
@@ -117,7 +117,7 @@ def test_invalid_port_is_refused(port) -> None:
 
 def test_later_starts_keep_the_port_until_it_is_changed(tmp_path, store) -> None:
     folder = tmp_path / "x"
-    cluster_id = start(folder).charter.cluster_id
+    cluster_id = start(folder).config.cluster_id
     assert not store and "redis" not in (folder / "CLUSTER.json").read_text()
     for option, port in [(6379, 6379), (None, 6379), (7, 7), ("off", None), (None, None)]:
         assert start(folder, redis_port=option).redis_port == port == port_setting.read(cluster_id)
@@ -128,7 +128,7 @@ def test_start_in_a_ray_cluster_of_an_earlier_run_does_not_reopen_the_port(tmp_p
     stored = start(tmp_path / "x", redis_port=6379)
     save_defaults(replace(stored, redis_port=None))  # switched off in another Ray cluster
     start(tmp_path / "x")
-    assert port_setting.read(stored.charter.cluster_id) is None
+    assert port_setting.read(stored.config.cluster_id) is None
 
 
 @pytest.mark.parametrize(

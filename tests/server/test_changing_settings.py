@@ -21,9 +21,9 @@ PHOTO = b"x" * 5_000_000
 
 
 async def roll(cluster, given, between):
-    old = cluster.charter.settings
+    old = cluster.config.settings
     for settings in steps([old], changed(old, given)):
-        cluster.charter = cluster.charter.with_settings(settings)
+        cluster.config = cluster.config.with_settings(settings)
         for name in [*cluster.nodes, *cluster.coordinators]:
             if name in cluster.nodes:
                 await cluster.nodes.pop(name).close()
@@ -33,12 +33,12 @@ async def roll(cluster, given, between):
             await asyncio.sleep(2 if name in cluster.nodes else 8)
             servers = [*cluster.coordinators.values()]
             is_reported = any(MIXED_SETTINGS in one.summary()["advice"] for one in servers)
-            assert is_reported == any(one.charter != cluster.charter for one in servers)
+            assert is_reported == any(one.config != cluster.config for one in servers)
             await between()
 
 
 async def coordinating_client(cluster):
-    first = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+    first = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
     session = Session([], None, {"here": EmbeddedCoordinator(first, asyncio.Queue().get)})
     await session.open(5.0)
     return AsyncClient(session)
@@ -64,7 +64,7 @@ def test_mixed_members_serve_and_clients_follow(tmp_path):
             given = {"r": 3, "durability": "synced", "limits": {"value_bytes": len(PHOTO)}}
             await roll(cluster, given | {"times": {"timeout_s": 30, "heartbeat_s": 0.5}}, work)
             for client in clients:
-                assert client.session.settings == cluster.charter.settings
+                assert client.session.settings == cluster.config.settings
                 await client.put("photo", PHOTO)
                 assert (await client.get("photo")).value == PHOTO
             for load in loads:

@@ -40,7 +40,7 @@ def test_read_repair_is_counted(tmp_path: Path) -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"value", w=3)
-            partition = partition_of(b"key", cluster.charter.settings.partitions)
+            partition = partition_of(b"key", cluster.config.settings.partitions)
             behind = cluster.nodes["n2"].node.replica.maps[partition]
             del behind[b"key"]
             assert (await client.get("key")).value == b"value"

@@ -213,7 +213,7 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
             async with Load(client) as load:
                 await load.more(200)
                 cluster.hang("n2")
-                hung = cluster.charter.member("n2").node
+                hung = cluster.config.member("n2").node
                 await until(
                     lambda: any(hung in c.coordinator.speculation.slow for c in coordinators)
                 )

@@ -19,7 +19,7 @@ def test_hidden_version_is_not_shown_by_any_read(tmp_path: Path) -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             for key, state in ((b"replaced", REPLACED), (b"deleted", DELETED)):
-                partition = partition_of(key, cluster.charter.settings.partitions)
+                partition = partition_of(key, cluster.config.settings.partitions)
                 for server in cluster.nodes.values():
                     merged = server.node.replica.on_merge(None, Merge([key], [partition], [state]))
                     server.perform(merged[:1])

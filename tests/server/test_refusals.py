@@ -41,7 +41,7 @@ KEY = b"key"
 
 
 def mint_of(cluster: Loopback, key: bytes = KEY) -> Mint:
-    partition = partition_of(key, cluster.charter.settings.partitions)
+    partition = partition_of(key, cluster.config.settings.partitions)
     return Mint([key], [partition], [b"value"], [None], [os.urandom(16)], [0])
 
 
@@ -52,7 +52,7 @@ async def caller(cluster: Loopback, name: str, credentials: Credentials) -> Any:
 
 
 def peer_of(cluster: Loopback) -> Credentials:
-    return peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
+    return peer_credentials(cluster.secrets[0], cluster.config.cluster_id)
 
 
 async def refusal(connection: Any, kind: int, fields: Any) -> Code:
@@ -111,7 +111,7 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             view = cluster.nodes["n1"].view
-            end = View(ends={cluster.charter.member("n2").node: b""})
+            end = View(ends={cluster.config.member("n2").node: b""})
             for name in ("n1", "c1"):
                 client = await caller(cluster, name, client_credentials(cluster.token))
                 assert await refusal(client, NEWS, (end.to_rows(),)) == Code.FORBIDDEN

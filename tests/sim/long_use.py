@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings, Times
@@ -94,7 +94,7 @@ class Deployment:
         self.network = Network(world)
         chance = world.stream("ids")
         members = tuple(Member(chance.randbytes(8), name) for name in NODES)
-        self.charter = Charter(chance.randbytes(16), "long", routine.settings(), members)
+        self.config = ClusterConfig(chance.randbytes(16), "long", routine.settings(), members)
         self.secrets = [chance.randbytes(32)]
         self.processes, self.servers = {}, {}
         for name in (*NODES, *COORDINATORS):
@@ -115,12 +115,12 @@ class Deployment:
         return view
 
     def start(self, name, is_first=False):
-        charter, secrets = self.charter, self.secrets
+        config, secrets = self.config, self.secrets
         if name in NODES:
-            member = charter.member(name)
-            opening = open_node(charter, secrets, member, f"/{name}", name, self.view(), is_first)
+            member = config.member(name)
+            opening = open_node(config, secrets, member, f"/{name}", name, self.view(), is_first)
         else:
-            opening = open_coordinator(charter, secrets, name, name, self.view())
+            opening = open_coordinator(config, secrets, name, name, self.view())
         self.servers[name] = self.world.call(self.process(name), opening, 600)
 
     def stop(self, name, gracefully=False):
@@ -181,7 +181,7 @@ class Program:
     async def connect(self, is_embedded):
         cluster = self.cluster
         if is_embedded:
-            channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+            channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             session = Session([], None, {"here": channel})
         else:
             addresses = [(one.host, one.port) for one in cluster.view().coordinators()]

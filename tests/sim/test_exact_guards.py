@@ -21,7 +21,7 @@ from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 
@@ -53,7 +53,7 @@ HOT = Plan(
     suspect_s=0.3,
     exact_clients=3,
 )
-SLOW = replace(HOT, weather=Weather(slow_share=0.3, slow_us=400 * MS), operations=25)
+SLOW = replace(HOT, weather=LinkQuality(slow_share=0.3, slow_us=400 * MS), operations=25)
 
 
 def one_is_enough(patch: Patch) -> None:
@@ -138,7 +138,9 @@ GUARDS = (
         "agreed-reads",
         "a quorum read needs equal readings from a majority",
         first_reading_is_trusted,
-        replace(HOT, native=False, operations=40, weather=Weather(slow_share=0.1, slow_us=60 * MS)),
+        replace(
+            HOT, native=False, operations=40, weather=LinkQuality(slow_share=0.1, slow_us=60 * MS)
+        ),
         lambda roles: [],
     ),
     Guard(
@@ -185,7 +187,7 @@ def test_concurrent_removal_of_a_key_does_not_block_writes(seed: int) -> None:
         skew_ms=3_600_000,
         append_us=20 * MS,
         sync_us=60 * MS,
-        weather=Weather(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
+        weather=LinkQuality(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
     )
     assert run_seed(seed, world, ()).ok
 

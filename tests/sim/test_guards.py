@@ -75,7 +75,7 @@ from dynamo_ray.core.versions.version import (
 from dynamo_ray.server.node import server as servers
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.storage import recovery, snapshot
@@ -164,7 +164,7 @@ LONE = replace(ONE_COPY, nodes=1, repeats=0)
 MANY_KEYS = replace(ONE_COPY, keys=12, styles=("mixed",) * 12)
 LONGER = replace(ONE_COPY, operations=40)
 THREE = replace(HOT, nodes=4)
-LOSSY = Weather(kept_by_cut=0.0)
+LOSSY = LinkQuality(kept_by_cut=0.0)
 
 
 def no_fault(roles: Roles) -> list[Fault]:
@@ -1023,15 +1023,15 @@ def heirs_follow_the_line_before(patch: Patch) -> None:
 
 def heirs_open_once_published(patch: Patch) -> None:
     def on_placement(
-        self: replacement.SlotTakeover, at: Placement, doubted: frozenset[int]
+        self: replacement.SlotReplacement, at: Placement, doubted: frozenset[int]
     ) -> None:
         original(self, at, doubted)
         for slot, owned in list(self.slots.items()):
             if self._is_published(slot, owned):
                 del self.slots[slot]
 
-    original = replacement.SlotTakeover.on_placement
-    patch.setattr(replacement.SlotTakeover, "on_placement", on_placement)
+    original = replacement.SlotReplacement.on_placement
+    patch.setattr(replacement.SlotReplacement, "on_placement", on_placement)
 
 
 def copies_of_removed_nodes_count(patch: Patch) -> None:
@@ -1067,7 +1067,7 @@ NO_STAND_IN = replace(STRICT, nodes=3, operations=40, sync_s=5.0)
 # Slow messages make puts get minted twice. They are then replaced or deleted.
 REPEATED = replace(
     MIXED,
-    weather=Weather(slow_share=0.15, slow_us=400 * MS),
+    weather=LinkQuality(slow_share=0.15, slow_us=400 * MS),
     context_share=0.8,
     delete_share=0.3,
 )
@@ -1081,7 +1081,7 @@ ONCE_EACH = replace(
     context_share=0.9,
     delete_share=0.0,
     odd_quorums=0.0,
-    weather=Weather(kept_by_cut=1.0),
+    weather=LinkQuality(kept_by_cut=1.0),
 )
 # Put ids are remembered for three seconds.
 FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
@@ -1108,7 +1108,7 @@ BUSY = replace(
     operations=30,
     think_us=150 * MS,
     ttl_share=0.5,
-    weather=Weather(delay_us=30 * MS),
+    weather=LinkQuality(delay_us=30 * MS),
 )
 REAL = replace(STRICT, real_storage=True)
 # Siblings accumulate, so that most of a snapshot is data that later puts do not replace.
@@ -1132,12 +1132,14 @@ MOVING = replace(
     ONE_COPY, nodes=1, newcomers=1, partitions=1, strict_share=1.0, operations=40, repeats=2
 )
 BUSILY = replace(
-    MOVING, clients=4, think_us=10 * MS, operations=30, weather=Weather(delay_us=10 * MS)
+    MOVING, clients=4, think_us=10 * MS, operations=30, weather=LinkQuality(delay_us=10 * MS)
 )
 REPLACING = replace(STRICT, nodes=3, newcomers=1, partitions=1, operations=20, sync_s=5.0)
 OUSTING = replace(REPLACING, operations=25, timeout_ms=300, sync_s=1.0)
 OUSTED_TWICE = replace(ONE_COPY, nodes=4, newcomers=2, partitions=1, operations=25)
-OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(kept_by_cut=1.0))
+OUSTING_LATE = replace(
+    OUSTING, timeout_ms=1500, suspect_s=1.5, weather=LinkQuality(kept_by_cut=1.0)
+)
 # Many clients, because most of them soon block on the coordinator that is cut off.
 ASKING_LATE = replace(
     OUSTING_LATE,
@@ -1450,7 +1452,7 @@ GUARDS = (
         "joint-removal",
         "an owner ignores a request to remove a tombstone if the key has since changed",
         changed_state_reaped,
-        replace(BUSY, partitions=1, weather=Weather(kept_by_cut=1.0)),
+        replace(BUSY, partitions=1, weather=LinkQuality(kept_by_cut=1.0)),
         messages_for_tombstone_removal_are_delayed,
         ("no_breach", "nothing_lost"),
     ),
@@ -1458,7 +1460,7 @@ GUARDS = (
         "joint-removal",
         "a tombstone's removal is confirmed again after delayed writes have expired",
         asked_once,
-        replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(kept_by_cut=1.0)),
+        replace(REAPING, operations=60, think_us=100 * MS, weather=LinkQuality(kept_by_cut=1.0)),
         writes_to_one_owner_are_delayed,
         ("no_breach", "nothing_revived", "copies_equal"),
     ),
@@ -1482,7 +1484,7 @@ GUARDS = (
         "joint-removal",
         "a coordinator sends no messages for a request after its final deadline",
         operations_never_end,
-        replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(kept_by_cut=1.0)),
+        replace(REAPING, operations=20, think_us=700 * MS, weather=LinkQuality(kept_by_cut=1.0)),
         coordinator_is_paused_until_a_tombstone_is_removed,
         ("nothing_revived", "no_breach"),
     ),
@@ -1538,7 +1540,7 @@ GUARDS = (
         "single-writer",
         "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
-        replace(MOVING, operations=100, weather=Weather(kept_by_cut=1.0)),
+        replace(MOVING, operations=100, weather=LinkQuality(kept_by_cut=1.0)),
         giver_loses_power_after_a_move,
         (
             "reads_see_writes",

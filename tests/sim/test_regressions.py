@@ -11,7 +11,7 @@ from dynamo_ray.core.messages.messages import Code, Merge, Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 
@@ -60,7 +60,7 @@ STORIES = (
             sync_us=500,
             suspect_s=0.3,
             sync_s=0.2,
-            weather=Weather(delay_us=3000, tail_us=500),
+            weather=LinkQuality(delay_us=3000, tail_us=500),
         ),
         (
             Fault("full", "n2", at_us=410_950, for_us=591_830),
@@ -91,7 +91,7 @@ STORIES = (
             append_us=20 * MS,
             sync_us=60 * MS,
             sync_s=0.2,
-            weather=Weather(delay_us=500, tail_us=50, slow_share=0.2, slow_us=900 * MS),
+            weather=LinkQuality(delay_us=500, tail_us=50, slow_share=0.2, slow_us=900 * MS),
         ),
         (
             Fault("coordinator", "c2", after=("c2", "ClientPut", 1), for_us=52_940),
@@ -126,7 +126,7 @@ STORIES = (
             sync_us=5000,
             hint_bytes=400,
             sync_s=0.2,
-            weather=Weather(delay_us=3000, tail_us=500, kept_by_cut=0.0),
+            weather=LinkQuality(delay_us=3000, tail_us=500, kept_by_cut=0.0),
         ),
         (
             Fault("full", "n2", at_us=800_000, for_us=150_000),
@@ -206,7 +206,7 @@ STORIES = (
             odd_quorums=0.3,
             delete_share=0.0,
             many_share=0.2,
-            weather=Weather(delay_us=100, tail_us=50, loss=0.02, kept_by_cut=1.0),
+            weather=LinkQuality(delay_us=100, tail_us=50, loss=0.02, kept_by_cut=1.0),
             append_us=20 * MS,
             sync_us=5 * MS,
             hint_bytes=1,
@@ -247,7 +247,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(delay_us=3000, tail_us=500, slow_share=0.05, slow_us=900 * MS),
+            weather=LinkQuality(delay_us=3000, tail_us=500, slow_share=0.05, slow_us=900 * MS),
             skew_ms=3_600_000,
             append_us=500,
             sync_us=5 * MS,
@@ -289,7 +289,7 @@ STORIES = (
             context_share=0.2,
             delete_share=0.7,
             many_share=0.2,
-            weather=Weather(delay_us=500, tail_us=50, loss=0.02, kept_by_cut=1.0),
+            weather=LinkQuality(delay_us=500, tail_us=50, loss=0.02, kept_by_cut=1.0),
             append_us=50,
             tick_s=0.1,
             timeout_max_s=0.3,
@@ -326,7 +326,7 @@ STORIES = (
             odd_quorums=0.0,
             context_share=0.2,
             delete_share=0.3,
-            weather=Weather(delay_us=3000),
+            weather=LinkQuality(delay_us=3000),
             sync_us=60 * MS,
             real_storage=True,
             timeout_max_s=0.3,
@@ -385,7 +385,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.0,
             ttl_share=0.2,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=3000,
                 tail_us=5000,
                 slow_share=0.2,
@@ -439,7 +439,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0
             ),
             skew_ms=50,
@@ -458,7 +458,7 @@ STORIES = (
             Fault("split", "n1", at_us=369915, for_us=2189102),
             Fault("power", "n2", at_us=349973, for_us=2121125),
             Fault("pause", "n2", for_us=2521810, after=("n2", "noted", 1)),
-            Fault("pause", "n4", for_us=726287, after=("n4", "Inherit", 11)),
+            Fault("pause", "n4", for_us=726287, after=("n4", "RecoverRegisters", 11)),
             Fault("power", "n6", for_us=712907, after=("c1", "ClientExact", 8)),
             Fault("pause", "n1", for_us=1164950, after=("c1", "ClientExact", 1)),
         ),
@@ -483,7 +483,7 @@ STORIES = (
             delete_share=0.7,
             many_share=0.0,
             ttl_share=0.5,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=100,
                 tail_us=50,
                 slow_share=0.05,
@@ -546,7 +546,7 @@ STORIES = (
             context_share=0.2,
             delete_share=0.3,
             many_share=0.0,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=3000, tail_us=500, slow_share=0.2, slow_us=200000, kept_by_cut=0.0
             ),
             append_us=500,
@@ -573,7 +573,7 @@ STORIES = (
             Fault("crash", "n1", at_us=7797571, for_us=336599),
             Fault("full", "n1", at_us=7015822, for_us=1364518),
             Fault("power", "n1", for_us=2455257, after=("c1", "ClientExact", 9)),
-            Fault("crash", "n1", for_us=1459091, after=("n1", "Inherited", 5)),
+            Fault("crash", "n1", for_us=1459091, after=("n1", "RecoveredRegisters", 5)),
             Fault("full", "n1", for_us=485934, after=("n1", "noted", 11)),
         ),
         "The simulator reported a loss after a clock was pruned of a writer whose versions had "
@@ -600,7 +600,7 @@ STORIES = (
             delete_share=0.3,
             many_share=0.0,
             ttl_share=0.5,
-            weather=Weather(tail_us=50, slow_us=20000, loss=0.02, kept_by_cut=0.0),
+            weather=LinkQuality(tail_us=50, slow_us=20000, loss=0.02, kept_by_cut=0.0),
             append_us=500,
             sync_us=60000,
             real_storage=True,
@@ -647,7 +647,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0),
+            weather=LinkQuality(tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0),
             skew_ms=3600000,
             append_us=20000,
             sync_us=60000,
@@ -690,7 +690,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(tail_us=5000, slow_share=0.05, slow_us=20000, kept_by_cut=1.0),
+            weather=LinkQuality(tail_us=5000, slow_share=0.05, slow_us=20000, kept_by_cut=1.0),
             skew_ms=3600000,
             append_us=50,
             sync_us=500,
@@ -738,7 +738,7 @@ STORIES = (
             context_share=0.9,
             delete_share=0.3,
             many_share=0.0,
-            weather=Weather(tail_us=500, slow_us=900000, kept_by_cut=1.0),
+            weather=LinkQuality(tail_us=500, slow_us=900000, kept_by_cut=1.0),
             skew_ms=3600000,
             append_us=20000,
             sync_us=5000,
@@ -791,7 +791,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=3000,
                 tail_us=5000,
                 slow_share=0.2,
@@ -859,7 +859,7 @@ STORIES = (
             odd_quorums=0.3,
             context_share=0.9,
             many_share=0.0,
-            weather=Weather(
+            weather=LinkQuality(
                 delay_us=3000,
                 tail_us=50,
                 slow_share=0.05,
@@ -912,7 +912,7 @@ STORIES = (
             delete_share=0.7,
             many_share=0.2,
             ttl_share=0.5,
-            weather=Weather(delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000),
+            weather=LinkQuality(delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000),
             skew_ms=50,
             append_us=500,
             sync_us=500,
@@ -958,7 +958,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=Weather(tail_us=500, slow_share=0.2, slow_us=20000, kept_by_cut=1.0),
+            weather=LinkQuality(tail_us=500, slow_share=0.2, slow_us=20000, kept_by_cut=1.0),
             skew_ms=5000,
             append_us=500,
             sync_us=60000,
@@ -1003,7 +1003,9 @@ STORIES = (
             odd_quorums=0.0,
             delete_share=0.4,
             many_share=0.0,
-            weather=Weather(delay_us=3000, tail_us=5000, slow_share=0.2, slow_us=900000, loss=0.02),
+            weather=LinkQuality(
+                delay_us=3000, tail_us=5000, slow_share=0.2, slow_us=900000, loss=0.02
+            ),
             append_us=500,
             sync_us=60000,
             embedded=3,

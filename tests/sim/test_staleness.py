@@ -24,7 +24,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.virtual.network import Weather
+from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.world import World
 
 LATE_MS = 30.0
@@ -37,7 +37,7 @@ class Probing:
 
     def __init__(self, seed: int, late: str) -> None:
         self.world = World(seed)
-        plan = Plan(nodes=5, partitions=16, weather=Weather(split_share=0.0))
+        plan = Plan(nodes=5, partitions=16, weather=LinkQuality(split_share=0.0))
         self.cluster = SimCluster(self.world, plan)
         self._late = late
         self._chance = self.world.stream("probes")

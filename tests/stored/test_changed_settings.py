@@ -9,5 +9,5 @@ from dynamo_ray.cluster.directory import read_stored
 
 def test_changed_settings_and_their_revision_are_read() -> None:
     stored = read_stored(Path(__file__).parent / "changed_settings")
-    assert stored and stored.charter.revision == 1
-    assert (stored.charter.settings.r, stored.charter.settings.limits.value_bytes) == (3, 5_000_000)
+    assert stored and stored.config.revision == 1
+    assert (stored.config.settings.r, stored.config.settings.limits.value_bytes) == (3, 5_000_000)

@@ -19,7 +19,7 @@ def test_key_stays_deleted_although_only_its_old_value_is_stored(tmp_path: Path)
     shutil.copytree(Path(__file__).parent / "cutoff" / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = Loopback(stored.folder, nodes=3)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
 
     async def scenario() -> None:
         async with cluster:

@@ -37,7 +37,7 @@ def test_data_of_release_0_5_is_served_with_versions_and_contexts(tmp_path: Path
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     recorded = json.loads((FIXTURES / "told.json").read_text("utf-8"))
     cluster = Loopback(stored.folder, nodes=3)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
 
     async def scenario() -> None:
         async with cluster:

@@ -67,7 +67,7 @@ def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> No
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = Loopback(stored.folder, nodes=3, coordinators=1)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
 
     async def scenario() -> None:
         async with cluster:

@@ -36,7 +36,7 @@ def old(tmp_path: Path) -> StoredCluster:
 
 def served(stored: StoredCluster) -> Loopback:
     cluster = Loopback(stored.folder, nodes=3)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
     return cluster
 
 
@@ -67,7 +67,7 @@ def test_backup_of_first_release_is_restored(old: StoredCluster, tmp_path: Path)
         folder, backup = opened(str(next((FIXTURES / "backups").iterdir())))
         assert verify(folder, backup, lambda *progress: None) == {}
         async with Loopback(tmp_path / "another", nodes=3) as cluster:
-            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             await restore(inside, folder, backup, lambda *progress: None, False)
             await check(await cluster.connect())
 

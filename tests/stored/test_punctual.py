@@ -23,7 +23,7 @@ def test_punctual_lifetimes_continue_while_the_cluster_is_stopped(
     shutil.copytree(Path(__file__).parent / "punctual" / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = RedisCluster(stored.folder)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
 
     async def scenario() -> None:
         async with cluster, asyncio.timeout(60):

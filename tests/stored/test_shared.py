@@ -51,7 +51,7 @@ def test_stored_shared_values_are_read_and_changed(tmp_path: Path) -> None:
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     recorded = json.loads((FIXTURES / "told.json").read_text("utf-8"))
     cluster = Loopback(stored.folder, nodes=3, coordinators=1)
-    cluster.charter, cluster.secrets = stored.charter, stored.secrets
+    cluster.config, cluster.secrets = stored.config, stored.secrets
 
     async def scenario() -> None:
         async with cluster:

@@ -33,7 +33,7 @@ def folder(tmp_path: Path) -> Path:
 
 def test_settings_survive_the_change_of_another(folder: Path) -> None:
     before = read_stored(folder)
-    assert before and keep_redis_port(folder, before.charter.cluster_id, 6380)
+    assert before and keep_redis_port(folder, before.config.cluster_id, 6380)
     after = read_stored(folder)
     assert after and (after.spread, after.follow_machines, after.redis_port) == (True, 120, 6380)
 
@@ -47,7 +47,7 @@ def test_machine_of_a_removed_node_stays_empty(folder: Path) -> None:
     assert stored
     placement = stored.placement([""], do_here)
     assert sorted(one.name for one in placement.ring.members) == ["n1", "n2", "n3"]
-    founders = stored.charter.members
+    founders = stored.config.members
     assert [one.name for one in founders if is_left_empty(one.machine, placement.view)] == ["n4"]
 
 
@@ -73,7 +73,7 @@ def test_interrupted_deletion_stays_readable() -> None:
 def test_settings_survive_a_rewrite_by_an_older_release(tmp_path: Path, setting: int) -> None:
     folder = shutil.copytree(Path(__file__).parent / "spread_deleting", tmp_path / "data")
     before = read_stored(folder)
-    assert before and keep_following(folder, before.charter.cluster_id, setting)
+    assert before and keep_following(folder, before.config.cluster_id, setting)
     content = json.loads((folder / "CLUSTER.json").read_text())
     known = {key: content[key] for key in content.keys() - {"spread", "follow_machines"}}
     (folder / "CLUSTER.json").write_text(json.dumps(known))

@@ -21,7 +21,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.settings import Settings
@@ -83,7 +83,7 @@ class Loopback:
             Member(os.urandom(8), f"n{i + 1}", zones[i % len(zones)] if zones else "")
             for i in range(nodes)
         )
-        self.charter = Charter(os.urandom(16), "loopback", settings or Settings(), members)
+        self.config = ClusterConfig(os.urandom(16), "loopback", settings or Settings(), members)
         self.nodes: dict[str, NodeServer] = {}
         self.coordinators: dict[str, CoordinatorServer] = {}
         self._pool = [f"c{i + 1}" for i in range(coordinators)]
@@ -132,16 +132,16 @@ class Loopback:
         )
 
     async def start_node(self, name: str, first_start: bool = True) -> NodeServer:
-        member = self.charter.member(name)
+        member = self.config.member(name)
         folder = str(self.folder / name)
         server = await open_node(
-            self.charter, self.secrets, member, folder, HOST, self.view(), first_start
+            self.config, self.secrets, member, folder, HOST, self.view(), first_start
         )
         self.nodes[name] = server
         return server
 
     async def start_coordinator(self, name: str) -> CoordinatorServer:
-        server = await open_coordinator(self.charter, self.secrets, name, HOST, self.view())
+        server = await open_coordinator(self.config, self.secrets, name, HOST, self.view())
         self.coordinators[name] = server
         return server
 
@@ -178,7 +178,7 @@ class Loopback:
 
     async def start_all(self) -> None:
         """Start all members that are not running, and wait until they are connected."""
-        for member in self.charter.members:
+        for member in self.config.members:
             if member.name not in self.nodes:
                 await self.start_node(member.name)
         for server in self.nodes.values():
@@ -237,7 +237,7 @@ class Loopback:
 
     def states_of(self, key: bytes) -> dict[str, bytes | None]:
         """Return each running node's state of the key, by node name."""
-        partition = partition_of(key, self.charter.settings.partitions)
+        partition = partition_of(key, self.config.settings.partitions)
         return {
             name: server.node.replica.maps[partition].get(key)
             for name, server in self.nodes.items()
@@ -272,9 +272,9 @@ class Loopback:
         return sum(hints.count_for(owner) for hints in kept for owner in hints.owners())
 
     def owners_of(self, key: bytes) -> list[str]:
-        ring = self.charter.ring()
-        names = {member.node: member.name for member in self.charter.members}
-        partition = partition_of(key, self.charter.settings.partitions)
+        ring = self.config.ring()
+        names = {member.node: member.name for member in self.config.members}
+        partition = partition_of(key, self.config.settings.partitions)
         return [names[node] for node in ring.owners(partition)]
 
 

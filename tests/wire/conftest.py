@@ -22,7 +22,7 @@ from dynamo_ray.wire.event_loop import LeasingLoop
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
-from dynamo_ray.wire.listener import Door, Listener, serve
+from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
 
@@ -86,7 +86,9 @@ class Net:
         self, handler: Any = answer, port: int = 0, options: Options = QUICK, **config: Any
     ) -> Listener:
         config = {"identity": IDENTITY, "secrets": [SECRET], **config}
-        listener = await serve("127.0.0.1", port, handler, config=Door(**config), options=options)
+        listener = await serve(
+            "127.0.0.1", port, handler, config=ListenerConfig(**config), options=options
+        )
         self.closing.append(listener.close)
         return listener
 

@@ -83,7 +83,7 @@ class Presence:
             ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
             if info.spread_dir:
                 with suppress(ClusterNotFoundError):
-                    ids = placement.ray_nodes_of(fleet.find(info.charter.name, NODE, member.name))
+                    ids = placement.ray_nodes_of(fleet.find(info.config.name, NODE, member.name))
             known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
         return known
 

@@ -55,7 +55,7 @@ class _Spans:
         self._api = api
         self._tracer = api.get_tracer("dynamo_ray")
         try:
-            self._cluster = shared.session.charter.name
+            self._cluster = shared.session.config.name
         except ValueError:  # the charter has not been received yet
             self._cluster = ""
 

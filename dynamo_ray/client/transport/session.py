@@ -14,7 +14,7 @@ from typing import Any
 from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.transport.failover import Request, ask_local
 from dynamo_ray.client.transport.seeds import Seeds
-from dynamo_ray.core.membership.cluster_config import Charter, CharterError, charter_from
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, ClusterConfigError, config_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement, placed
@@ -62,14 +62,14 @@ class Session:
         """
         forks.notice()  # a forked process sends nothing before it has a session of its own
         self.view = View()
-        self._charter: Charter | ValueError = CharterError(
-            "the client has not yet received the cluster's charter (its id and settings); try "
+        self._config: ClusterConfig | ValueError = ClusterConfigError(
+            "the client has not yet received the cluster's id and settings; try "
             "again once the client is connected"
         )
         self.settings = (
             LOOSE_SETTINGS  # replaced by the cluster's settings once the charter is known
         )
-        self._charter_json = ""  # as it was received
+        self._config_json = ""  # as it was received
         self._digest = b""  # of the last view that a member sent
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
@@ -126,7 +126,7 @@ class Session:
             if self._is_remote:
                 await self._connect(timeout_s, members_only)
             else:
-                await self._fetch_charter(timeout_s)
+                await self._fetch_config(timeout_s)
         except BaseException:  # also a cancellation, or the peers would reconnect forever
             self.close()
             raise
@@ -225,7 +225,7 @@ class Session:
                 await self._refresh()
             self._channels.update()
 
-    async def _fetch_charter(self, timeout_s: float) -> None:
+    async def _fetch_config(self, timeout_s: float) -> None:
         for channel in self._channels.values():
             answer = await call_channel(channel, VIEW, (), timeout_s)
             if answer is not None:
@@ -277,22 +277,23 @@ class Session:
         self._seed_peers.try_more()
 
     @property
-    def charter(self) -> Charter:
+    def config(self) -> ClusterConfig:
         """The cluster's charter, as received from a member.
 
-        Raises CharterError if it has not been received, or if this release cannot read its format.
+        Raises ClusterConfigError if it has not been received, or if this release cannot read its
+        format.
         """
         # Reads and writes do not need the charter, so they work even if this raises.
-        if isinstance(self._charter, ValueError):
-            raise self._charter
-        return self._charter
+        if isinstance(self._config, ValueError):
+            raise self._config
+        return self._config
 
     def placement(self) -> Placement:
         """Return the owners of all slots according to this session's view of the cluster."""
-        return placed(self.charter, self.view)
+        return placed(self.config, self.view)
 
     def _ring(self) -> Ring | None:
-        return None if isinstance(self._charter, ValueError) else self.placement().ring
+        return None if isinstance(self._config, ValueError) else self.placement().ring
 
     async def _refresh(self) -> bool:
         """Fetch the view from a coordinator, or else from a seed. Return whether one answered."""
@@ -327,21 +328,21 @@ class Session:
     def learn(self, fields: list[Any]) -> None:
         try:
             self.view = merge_views(self.view, view_from(fields[0]))
-            if fields[1] != self._charter_json:
-                self._learn_charter(fields[1])
+            if fields[1] != self._config_json:
+                self._learn_config(fields[1])
         except (ValueError, TypeError, IndexError):
             return
         self._digest = fields[2] if len(fields) > 2 else self._digest
         self._channels.follow(self.view)
 
-    def _learn_charter(self, text: str) -> None:
+    def _learn_config(self, text: str) -> None:
         parsed = dict(json.loads(text))
-        self._charter_json, self._cluster_id = text, parsed.get("cluster_id")
+        self._config_json, self._cluster_id = text, parsed.get("cluster_id")
         try:
-            self._charter = charter = charter_from(parsed)
-            self.settings = charter.settings
+            self._config = config = config_from(parsed)
+            self.settings = config.settings
         except ValueError as error:  # the charter of a newer release may have unknown settings
-            self._charter = error
+            self._config = error
 
     def _peer_of(self, record: MemberRecord) -> Peer:
         peer = self._peer((record.host, record.port), record.name)

@@ -62,7 +62,7 @@ class Phase(Enum):
 class Put:
     """The state machine for a batch of puts that share a route.
 
-    `doubtful` means that an earlier attempt may already have applied them.
+    `maybe_applied` means that an earlier attempt may already have applied them.
     """
 
     # Class-level defaults save time, because most puts change few of them.
@@ -81,9 +81,9 @@ class Put:
         w: int,
         strict: bool = False,
         slow: frozenset[bytes] = frozenset(),
-        doubtful: bool = False,
+        maybe_applied: bool = False,
     ) -> None:
-        self._maybe_applied = doubtful
+        self._maybe_applied = maybe_applied
         self._mint = mint
         self._route = route
         self._w = w
@@ -105,7 +105,7 @@ class Put:
         return self._phase is Phase.CLOSED
 
     @property
-    def doubtful(self) -> bool:
+    def maybe_applied(self) -> bool:
         """True if the put may have been applied although no node confirmed it."""
         return self._maybe_applied or bool(self._silent and self._phase is Phase.MINTING)
 
@@ -248,7 +248,7 @@ class Put:
         return self._mint_at_next() if self._minting.is_stuck else []
 
     def _mint_at_next(self) -> list[OperationEffect]:
-        is_again = self._mint.again or self.doubtful or self._minting.in_progress != ()
+        is_again = self._mint.again or self.maybe_applied or self._minting.in_progress != ()
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
@@ -271,9 +271,9 @@ class Put:
 
     def _first_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         self._silent.discard(node)
-        doubtful = self.doubtful or self._minting.in_progress != ()
+        maybe_applied = self.maybe_applied or self._minting.in_progress != ()
         self._phase, self.minter, self._silent = Phase.REPLICATING, node, set()
-        lacks_marks = self._results.on_minted(minted, self._w, doubtful)
+        lacks_marks = self._results.on_minted(minted, self._w, maybe_applied)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
         if node in self._removed:

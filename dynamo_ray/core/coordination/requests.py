@@ -92,7 +92,7 @@ class PutRequest(RowResults):
         `slow` holds the nodes that have been slow to mint, which the new groups try last.
         """
         assert isinstance(group.state_machine, Put)
-        return self._groups(group.rows, routing, slow, group.state_machine.doubtful)
+        return self._groups(group.rows, routing, slow, group.state_machine.maybe_applied)
 
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
@@ -141,13 +141,13 @@ class PutRequest(RowResults):
         rows: Sequence[int],
         routing: RoutingContext,
         slow: frozenset[bytes],
-        doubtful: bool = False,
+        maybe_applied: bool = False,
     ) -> list[Group]:
         w, strict = self._w, self._message.options.strict
         groups = []
         for some_rows, partitions, route in _split_by_route(self._message.keys, rows, routing):
             mint = self._mint(some_rows, partitions)
-            put = Put(mint, route, w, strict, slow, doubtful)
+            put = Put(mint, route, w, strict, slow, maybe_applied)
             weight = KEY_COST * len(some_rows) + sum(map(len, filter(None, mint.values)))
             epoch = routing.ring.epoch_of(partitions[0])
             groups.append(Group(some_rows, put, route.owners, epoch, weight))

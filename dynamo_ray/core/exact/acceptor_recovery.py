@@ -31,7 +31,7 @@ from dynamo_ray.core.exact.metadata import META_KEY, Floor, PartitionMeta, decod
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import Inherit, Inherited
+from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 
 MAX_RECOVERIES = 8
@@ -48,14 +48,18 @@ class Heir:
         self.lines = lines
         self.since_ms = now_ms
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
-        self.open_requests: dict[bytes, Inherit] = {}
+        self.open_requests: dict[bytes, RecoverRegisters] = {}
         """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
         self.memory: PartitionMeta | None = None
-        self._with_cutoff: list[tuple[bytes, Inherited, bytes]] = []  # `after`, page and cutoff
+        self._with_cutoff: list[
+            tuple[bytes, RecoveredRegisters, bytes]
+        ] = []  # `after`, page and cutoff
         self._first_cutoffs: dict[bytes, bytes] = {}
-        self.spares: list[tuple[bytes, bytes, Inherited]] = []  # at N = 1: node, `after` and page
+        self.spares: list[
+            tuple[bytes, bytes, RecoveredRegisters]
+        ] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Floor) -> None:
         """Add the pages in `spares`, except those from before a removal of tombstones."""
@@ -65,7 +69,7 @@ class Heir:
             if not is_behind and floor.merged(own) == floor:
                 self.add_page(*spare)
 
-    def add_page(self, node: bytes, after: bytes, page: Inherited) -> None:
+    def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
@@ -150,14 +154,16 @@ class VoteRecovery:
         return out
 
     def has_sent(self, request: Any) -> bool:
-        return isinstance(request, Inherit)
+        return isinstance(request, RecoverRegisters)
 
-    def on_peer(self, node: bytes, request: Inherit, reply: Any, now_ms: int) -> list[Any]:
+    def on_peer(self, node: bytes, request: RecoverRegisters, reply: Any, now_ms: int) -> list[Any]:
         partition, heir = request.partition, self._heirs.get(request.partition)
         if heir is None or heir.open_requests.get(node) is not request:
             return []
         del heir.open_requests[node]
-        if not isinstance(reply, Inherited) or not is_valid_page(reply.registers, reply.memory):
+        if not isinstance(reply, RecoveredRegisters) or not is_valid_page(
+            reply.registers, reply.memory
+        ):
             return []
         with_lines = self._acceptor.merge_lines(partition, reply.lines)
         if reply.lines or self._acceptor.memory(partition).lines != heir.lines:
@@ -190,7 +196,7 @@ class VoteRecovery:
         # Wait for all of them: one that was unreachable may have what the others lack.
         return self._may_lose(partition) and heir.copied.issuperset(self._sources(partition))
 
-    def on_inherit(self, to: Any, message: Inherit) -> list[PersistVotes | Reply]:
+    def on_inherit(self, to: Any, message: RecoverRegisters) -> list[PersistVotes | Reply]:
         """Answer an heir's request for a page of this node's registers."""
         # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
@@ -198,14 +204,14 @@ class VoteRecovery:
         out: list[PersistVotes | Reply] = [acceptor.registers.put(rows)] if rows else []
         memory = acceptor.memory(partition)
         if memory.lines != message.lines:
-            reply: Any = Inherited([], [], b"", memory.lines, True)
+            reply: Any = RecoveredRegisters([], [], b"", memory.lines, True)
         elif not acceptor.votes_for(partition) and not message.accepts_loss:
             reply = VOTES_MISSING
         elif self._ring.copies == 1 and not memory.held:  # at most the rest of a failed move
-            reply = Inherited([], [], memory.to_bytes(), b"", True)
+            reply = RecoveredRegisters([], [], memory.to_bytes(), b"", True)
         else:
             keys, registers, is_last = self._page(partition, message.after)
-            reply = Inherited(keys, registers, memory.to_bytes(), b"", is_last)
+            reply = RecoveredRegisters(keys, registers, memory.to_bytes(), b"", is_last)
         return [*out, *acceptor.registers.reply_after_all(to, reply)]
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
@@ -246,7 +252,9 @@ class VoteRecovery:
 
     def _request(self, partition: int, heir: Heir, node: bytes) -> list[Any]:
         after, accepts_loss = heir.after.get(node, b""), self._may_lose(partition)
-        heir.open_requests[node] = request = Inherit(partition, heir.lines, after, accepts_loss)
+        heir.open_requests[node] = request = RecoverRegisters(
+            partition, heir.lines, after, accepts_loss
+        )
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, heir: Heir) -> PersistVotes:
@@ -255,7 +263,7 @@ class VoteRecovery:
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != META_KEY]
         memory = self._acceptor.memory(partition)
-        page = Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
+        page = RecoveredRegisters(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
         heir.add_current_spares(memory.floor)
         heir.add_page(self._me, b"", page)
         heir.drop_removed()

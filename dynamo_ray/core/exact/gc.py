@@ -53,7 +53,7 @@ NEVER = None, 0, 0
 QueueId = tuple[int, Garbage]  # the partition, and the kind of its keys in the queue
 
 
-class ExactSweeper:
+class GarbageCollector:
     def __init__(
         self, me: bytes, acceptor: Acceptor, remover: Remover, compactor: Compactor, ring: Ring
     ) -> None:

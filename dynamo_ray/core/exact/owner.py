@@ -1,7 +1,7 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
 `Proposer` runs clients' operations, `Acceptor` votes, and `VoteRecovery` recovers lost votes.
-`ExactSweeper` finds expired values and old tombstones, and `Remover` removes them. `Compactor`
+`GarbageCollector` finds expired values and old tombstones, and `Remover` removes them. `Compactor`
 removes tombstones while an owner is down.
 """
 
@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.exact.gc import ExactSweeper
+from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
@@ -24,14 +24,14 @@ from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_repl
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
-    Entrust,
     FetchExact,
     Forget,
     Forgotten,
-    Inherit,
     ListBallots,
     Operate,
+    RecoverRegisters,
     SetCutoff,
+    TransferRegisters,
     Vote,
 )
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
@@ -61,7 +61,7 @@ class ExactOwner:
         self.compactor = Compactor(
             me, self.acceptor, self._proposer, self._remover, ring, page_bytes
         )
-        self._sweep = ExactSweeper(me, self.acceptor, self._remover, self.compactor, ring)
+        self._sweep = GarbageCollector(me, self.acceptor, self._remover, self.compactor, ring)
         self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
@@ -139,14 +139,14 @@ class ExactOwner:
         held = decode_content(self.acceptor.register(partition, key).content).value
         return value is not None and (held is None or len(value) > len(held))
 
-    def on_entrust(self, to: Any, page: Entrust, slot: int, generation: int) -> list[Out]:
+    def on_entrust(self, to: Any, page: TransferRegisters, slot: int, generation: int) -> list[Out]:
         if not is_valid_page(page.registers, page.memory):
             return [Reply(to, CORRUPT)]
         effects = on_entrust(self.acceptor, to, page, slot, generation, self._copies)
         return self._route_local(effects)
 
     def has_sent(self, request: Any) -> bool:
-        return isinstance(request, Inherit | Forget | Vote | ListBallots | SetCutoff)
+        return isinstance(request, RecoverRegisters | Forget | Vote | ListBallots | SetCutoff)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         if not is_valid_reply(request, reply):
@@ -193,7 +193,7 @@ class ExactOwner:
     def _perform(self, to: Any, message: Any, now_ms: int) -> list[Out]:
         if isinstance(message, Vote):
             return [*self.acceptor.on_vote(to, message, now_ms)]
-        if isinstance(message, Inherit):
+        if isinstance(message, RecoverRegisters):
             return [*self._heirs.on_inherit(to, message)]
         if isinstance(message, ListBallots | SetCutoff):
             return self.compactor.on_request(to, message)
@@ -207,7 +207,7 @@ class ExactOwner:
     def _on_reply(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         if self._spare.has_sent(request):
             return [*self._spare.on_peer(request, reply)]
-        if isinstance(request, Inherit):
+        if isinstance(request, RecoverRegisters):
             return self._heirs.on_peer(node, request, reply, now_ms)
         if self._proposer.has_sent(request):
             return [*self._proposer.on_peer(node, request, reply, now_ms)]

@@ -12,7 +12,7 @@ from typing import Any
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import Inherit, Inherited
+from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.messages import Send
 
 LATE_KEY = b"\xff" * 8  # the request only asks whether the owner votes, so its page should be empty
@@ -21,27 +21,30 @@ LATE_KEY = b"\xff" * 8  # the request only asks whether the owner votes, so its 
 class SpareVotes:
     def __init__(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
-        self._open_requests: dict[int, Inherit] = {}  # by partition
+        self._open_requests: dict[int, RecoverRegisters] = {}  # by partition
 
     def on_tick(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Send]:
         out = []
         for partition in sorted(self._acceptor.spare - self._open_requests.keys()):
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
-                request = Inherit(partition, self._acceptor.memory(partition).lines, LATE_KEY)
+                request = RecoverRegisters(
+                    partition, self._acceptor.memory(partition).lines, LATE_KEY
+                )
                 self._open_requests[partition] = request
                 out.append(Send(owner, request))
         return out
 
     def has_sent(self, request: Any) -> bool:
         return (
-            isinstance(request, Inherit) and self._open_requests.get(request.partition) is request
+            isinstance(request, RecoverRegisters)
+            and self._open_requests.get(request.partition) is request
         )
 
-    def on_peer(self, request: Inherit, reply: Any) -> list[PersistVotes]:
+    def on_peer(self, request: RecoverRegisters, reply: Any) -> list[PersistVotes]:
         acceptor, partition = self._acceptor, request.partition
         del self._open_requests[partition]
-        if not isinstance(reply, Inherited):
+        if not isinstance(reply, RecoveredRegisters):
             return []
         if reply.lines:  # the owner says whether it votes only to a request with its own lines
             rows = acceptor.merge_lines(partition, reply.lines)

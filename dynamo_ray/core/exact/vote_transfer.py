@@ -18,7 +18,7 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_held,
 )
-from dynamo_ray.core.messages.exact import Entrust, Entrusted
+from dynamo_ray.core.messages.exact import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Refused
 
 MAX_LAG_KEYS = 100
@@ -38,7 +38,7 @@ class VoteTransfer:
     def is_caught_up(self) -> bool:
         return not self._is_first and len(self._left) <= MAX_LAG_KEYS
 
-    def next(self, token: bytes, is_closed: bool) -> Entrust:
+    def next(self, token: bytes, is_closed: bool) -> TransferRegisters:
         """Return the next page of exact keys' registers to send to the receiver of a move.
 
         `token` is the move's id. `is_closed` is True once the giver has stopped voting; until then,
@@ -59,10 +59,10 @@ class VoteTransfer:
         is_last = is_closed and not self._left
         # A full disk keeps this node from logging its right to vote, but its votes are complete.
         memory = self._acceptor.claimed(self._partition).to_bytes() if is_last else b""
-        return Entrust(self._partition, token, is_first, keys, registers, memory)
+        return TransferRegisters(self._partition, token, is_first, keys, registers, memory)
 
-    def on_page_reply(self, page: Entrust, reply: Any) -> bool:
-        is_stored = isinstance(reply, Entrusted)
+    def on_page_reply(self, page: TransferRegisters, reply: Any) -> bool:
+        is_stored = isinstance(reply, RegistersTransferred)
         if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
             # A release without exact keys can receive the slot only if no votes were ever cast.
             memory = self._acceptor.memory(self._partition)
@@ -75,7 +75,7 @@ class VoteTransfer:
 
 
 def on_entrust(
-    acceptor: Acceptor, to: Any, page: Entrust, slot: int, generation: int, copies: int
+    acceptor: Acceptor, to: Any, page: TransferRegisters, slot: int, generation: int, copies: int
 ) -> list[Any]:
     """Store a page of registers at the receiver of a move, and reply to `to` after the fsync.
 
@@ -102,4 +102,4 @@ def on_entrust(
         memory = received._replace(lines=memory.with_lines(received.lines).lines, held=held)
         rows.append(acceptor.store(partition, memory))
     changed = [acceptor.registers.put(rows)] if rows else []
-    return [*changed, *acceptor.registers.reply_after_all(to, Entrusted())]
+    return [*changed, *acceptor.registers.reply_after_all(to, RegistersTransferred())]

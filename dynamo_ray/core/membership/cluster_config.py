@@ -15,12 +15,12 @@ from dynamo_ray.core.settings import Settings, settings_from
 FORMAT = 2  # format 2 added each member's machine
 
 
-class CharterError(ValueError):
+class ClusterConfigError(ValueError):
     """Raised when a charter is invalid or too new, or does not list a requested node."""
 
 
 @dataclass(frozen=True, slots=True)
-class Charter:
+class ClusterConfig:
     """A cluster's id, name, settings and first nodes.
 
     `nodes_per_machine` is the number of storage nodes that the operator requested for each machine,
@@ -35,7 +35,7 @@ class Charter:
     nodes_per_machine: str = ""
     revision: int = 0
 
-    def with_settings(self, settings: Settings) -> Charter:
+    def with_settings(self, settings: Settings) -> ClusterConfig:
         if settings == self.settings:
             return self
         return replace(self, settings=settings, revision=self.revision + 1)
@@ -48,9 +48,8 @@ class Charter:
             if member.name == name:
                 return member
         known = ", ".join(member.name for member in self.members)
-        raise CharterError(
-            f"the charter of cluster {self.name!r} lists no node named {name!r}; choose from"
-            f" {known}"
+        raise ClusterConfigError(
+            f"the config of cluster {self.name!r} lists no node named {name!r}; choose from {known}"
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -75,16 +74,17 @@ class Charter:
         }
 
 
-def charter_from(data: dict[str, Any]) -> Charter:
+def config_from(data: dict[str, Any]) -> ClusterConfig:
     """Build a Charter from the output of `Charter.to_dict`.
 
-    Raises CharterError if a field is missing or invalid, or if the format is from a newer release.
+    Raises ClusterConfigError if a field is missing or invalid, or if the format is from a newer
+    release.
     """
     name = data.get("name", "?") if isinstance(data, dict) else "?"
     try:
         if data["format"] > FORMAT:
-            raise CharterError(
-                f"the charter of cluster {name!r} has format {data['format']}, but this release"
+            raise ClusterConfigError(
+                f"the config of cluster {name!r} has format {data['format']}, but this release"
                 f" reads only formats up to {FORMAT}; upgrade dynamo-ray"
             )
         members = tuple(
@@ -96,9 +96,9 @@ def charter_from(data: dict[str, Any]) -> Charter:
         settings = settings_from(data["settings"])
         each = str(data.get("nodes_per_machine", ""))
         cluster_id, revision = bytes.fromhex(data["cluster_id"]), int(data.get("revision", 0))
-        return Charter(cluster_id, data["name"], settings, members, each, revision)
+        return ClusterConfig(cluster_id, data["name"], settings, members, each, revision)
     except (KeyError, TypeError, AttributeError) as error:
-        raise CharterError(
-            f"the charter of cluster {name!r} is corrupt: a field is missing or invalid ({error});"
+        raise ClusterConfigError(
+            f"the config of cluster {name!r} is corrupt: a field is missing or invalid ({error});"
             " if the file CLUSTER.json was edited, undo the edit"
         ) from error

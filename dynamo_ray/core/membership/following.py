@@ -74,7 +74,7 @@ def is_left_empty(machine: str, view: View) -> bool:
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
     """Return the id of a temporary node, which identifies it even if the journal is lost."""
-    return _id_of(seen.placement.charter.cluster_id.hex(), machine, name)
+    return _id_of(seen.placement.config.cluster_id.hex(), machine, name)
 
 
 def _id_of(*names: str) -> NodeId:
@@ -173,7 +173,7 @@ def _unused(seen: Observation, journal: Journal) -> Iterator[str]:
 
 def _vacancies(seen: Observation, journal: Journal) -> Iterator[Machine]:
     """Yield each machine once for each node that it lacks."""
-    each = seen.placement.charter.nodes_per_machine or "1"
+    each = seen.placement.config.nodes_per_machine or "1"
     nodes = Counter(one.machine for one in [*seen.members.values(), *journal.starting])
     for machine in interleave_zones(seen.machines.values()):
         if seen.stays(machine.name) and not is_left_empty(machine.name, seen.placement.view):
@@ -275,7 +275,7 @@ class _Round:
         while name in names:  # a higher number could be chosen again later
             name += "x"
         if weight:
-            node = _id_of(placement.charter.cluster_id.hex(), machine.name, name, str(count))
+            node = _id_of(placement.config.cluster_id.hex(), machine.name, name, str(count))
         else:
             node = _temporary_id(self._seen, machine.name, name)
         new = Member(node, name, machine.zone, weight, machine.name)
@@ -424,7 +424,7 @@ class _Round:
         hosts = [one for one in untried if one.machine not in failed and seen.has_room_beside(one)]
         if not (names := dict.fromkeys(one.machine for one in [*spares, *hosts])):
             return None
-        by_cores = seen.placement.charter.nodes_per_machine == CORES
+        by_cores = seen.placement.config.nodes_per_machine == CORES
         home = machine_for_replacement(ring, lost, [seen.machines[one] for one in names], by_cores)
         spare = next((one for one in spares if one.machine == home.name), None)
         if spare is None:
@@ -539,7 +539,7 @@ class _Round:
         receivers = {slot: node for slot, node in plan.receivers.items() if slot // copies in ready}
         if not plan.moves:
             self._update(must_balance=False)
-        elif receivers and not plan.under_replicated(serving, placement.charter.settings.w):
+        elif receivers and not plan.under_replicated(serving, placement.config.settings.w):
             self._move(receivers)
             self._waiting.append(MOVING)
         elif not_up:

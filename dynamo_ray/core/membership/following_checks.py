@@ -155,7 +155,7 @@ def many_are_missing(seen: Observation, lost: Member) -> str:
 
 
 def only_copy(seen: Observation, lost: Member) -> str:
-    w = seen.placement.charter.settings.w
+    w = seen.placement.config.settings.w
     if w == 1 and seen.slots[lost.node]:
         return "it may hold the only copy of a write, as W is 1"
     # Any W machines that are cut off together can go on acknowledging writes, as stand-ins.

@@ -19,7 +19,7 @@ def drain_moves(
 
     A receiver is up, and its machine has no other copy, even once `ending` is published.
     """
-    ring, w = seen.placement.ring, seen.placement.charter.settings.w
+    ring, w = seen.placement.ring, seen.placement.config.settings.w
     heirs = {ending.node: ending.heir} if ending else {}
     candidates = [one for one in seen.staying if one.node not in heirs]
     load, receivers = seen.slots.copy(), dict[int, NodeId]()

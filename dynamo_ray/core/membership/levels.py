@@ -20,7 +20,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import NodeId
 
 REVISIONS = 1 << 32
-CHARTER_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its charter's revision
+CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its charter's revision
 
 
 class Level(IntEnum):
@@ -56,20 +56,20 @@ def published_level(record: MemberRecord) -> int:
     return record.revision // REVISIONS
 
 
-def charter_bits(charter_revision: int) -> int:
+def config_bits(config_revision: int) -> int:
     """Return what a node adds to FIRST_REVISION to publish the revision of its charter."""
-    return charter_revision * CHARTER_UNIT % REVISIONS
+    return config_revision * CONFIG_UNIT % REVISIONS
 
 
-def published_charters(nodes: Iterable[MemberRecord]) -> set[int]:
-    """Return the distinct `charter_bits` of these nodes."""
-    return {charter_bits(one.revision // CHARTER_UNIT) for one in nodes}
+def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
+    """Return the distinct `config_bits` of these nodes."""
+    return {config_bits(one.revision // CONFIG_UNIT) for one in nodes}
 
 
-def agree_on_other_charter(nodes: Iterable[MemberRecord], charter_revision: int) -> bool:
+def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
     """Return whether all `nodes` publish the same revision of the charter, but not this one."""
-    published = published_charters(nodes)
-    return len(published) == 1 and charter_bits(charter_revision) not in published
+    published = published_configs(nodes)
+    return len(published) == 1 and config_bits(config_revision) not in published
 
 
 def level_from_status(status: Mapping[str, Any]) -> int:

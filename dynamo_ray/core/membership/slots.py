@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import LINE, Slot, TransferRequest, View, merge_views
 from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 
@@ -23,7 +23,7 @@ from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 class Placement:
     """A view and the ring computed from it. `founded` is the cluster's initial ring."""
 
-    charter: Charter
+    config: ClusterConfig
     view: View
     founded: Ring = field(repr=False)
     ring: Ring = field(repr=False)
@@ -38,7 +38,7 @@ class Placement:
         if merged.records is before.records and merged.ends is before.ends:
             members = self.ring.members
         else:
-            members = _members_of(self.charter, merged)
+            members = _members_of(self.config, merged)
         if (members, merged.slots, merged.ends) == (self.ring.members, before.slots, before.ends):
             return replace(self, view=merged)
         ring = _ring_of(self.founded, members, merged)
@@ -140,17 +140,17 @@ class Placement:
         return published.owner if published is not None else self.founded.slots[slot]
 
 
-def placed(charter: Charter, view: View) -> Placement:
-    founded = charter.ring()
-    return Placement(charter, view, founded, _ring_of(founded, _members_of(charter, view), view))
+def placed(config: ClusterConfig, view: View) -> Placement:
+    founded = config.ring()
+    return Placement(config, view, founded, _ring_of(founded, _members_of(config, view), view))
 
 
-def _members_of(charter: Charter, view: View) -> tuple[Member, ...]:
-    members = {member.node: member for member in charter.members}
+def _members_of(config: ClusterConfig, view: View) -> tuple[Member, ...]:
+    members = {member.node: member for member in config.members}
     for node, record in view.nodes().items():
         members[node] = Member(node, record.name, record.zone, record.weight, record.machine)
     present = members.keys() - view.ends.keys()
-    nodes = present if len(present) >= charter.settings.n else members
+    nodes = present if len(present) >= config.settings.n else members
     return tuple(members[node] for node in sorted(nodes))
 
 

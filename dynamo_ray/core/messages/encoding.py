@@ -17,19 +17,19 @@ from dynamo_ray.core.messages.exact import (
     Ballots,
     ClientExact,
     CutoffSet,
-    Entrust,
-    Entrusted,
     ExactDone,
     FetchedExact,
     FetchExact,
     Forget,
     Forgotten,
-    Inherit,
-    Inherited,
     Kind,
     ListBallots,
     Operate,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
     SetCutoff,
+    TransferRegisters,
     Vote,
     Voted,
     level_of,
@@ -56,12 +56,11 @@ from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDon
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
+    CompareSubtrees,
     Confirm,
     Confirmed,
     Copied,
     Copy,
-    Descend,
-    Descended,
     Enumerate,
     Enumerated,
     Offer,
@@ -71,6 +70,7 @@ from dynamo_ray.core.messages.repair import (
     Scanned,
     Seal,
     Sealed,
+    SubtreeDigests,
 )
 from dynamo_ray.core.messages.watches import (
     MAX_WATCHES,
@@ -81,7 +81,7 @@ from dynamo_ray.core.messages.watches import (
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
-from dynamo_ray.first_seen.logic.messages import Claimed, ClientClaim
+from dynamo_ray.first_seen.logic.messages import AddKeys, KeysAdded
 
 _CLASSES: tuple[Any, ...] = (
     Mint,
@@ -92,7 +92,7 @@ _CLASSES: tuple[Any, ...] = (
     Copy,
     Scan,
     Compare,
-    Descend,
+    CompareSubtrees,
     Enumerate,
     Offer,
     Seal,
@@ -103,7 +103,7 @@ _CLASSES: tuple[Any, ...] = (
     Copied,
     Scanned,
     Compared,
-    Descended,
+    SubtreeDigests,
     Enumerated,
     Offered,
     Sealed,
@@ -117,10 +117,10 @@ _CLASSES: tuple[Any, ...] = (
     FetchedExact,
     Vote,
     Voted,
-    Inherit,
-    Inherited,
-    Entrust,
-    Entrusted,
+    RecoverRegisters,
+    RecoveredRegisters,
+    TransferRegisters,
+    RegistersTransferred,
     Forget,
     Forgotten,
     ListBallots,
@@ -129,8 +129,8 @@ _CLASSES: tuple[Any, ...] = (
     CutoffSet,
     ClientExact,
     ExactDone,
-    ClientClaim,
-    Claimed,
+    AddKeys,
+    KeysAdded,
     ClientTraced,
     Traced,
     Range,
@@ -143,7 +143,7 @@ _CLASSES: tuple[Any, ...] = (
 )
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
 CLIENT_KINDS = frozenset(
-    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll, ClientClaim)
+    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll, AddKeys)
 )
 _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 
@@ -301,7 +301,7 @@ def _check_client(message: Any) -> None:
     if isinstance(message, ClientExact):
         _check_exact(message)
         return
-    if isinstance(message, ClientClaim):
+    if isinstance(message, AddKeys):
         if not message.is_valid:
             raise BadMessageError(
                 "the request of first_seen is malformed; fix the client that sent it"

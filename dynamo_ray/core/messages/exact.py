@@ -196,7 +196,7 @@ class KeyVote(NamedTuple):
 
 
 @value
-class Inherit:
+class RecoverRegisters:
     """An heir's request to another owner for a page of registers, starting after the key `after`.
 
     An owner that has lost votes itself refuses, unless an operator has accepted data loss.
@@ -210,7 +210,7 @@ class Inherit:
 
 
 @value
-class Inherited:
+class RecoveredRegisters:
     """A page of registers that an owner sends to an heir, sorted by key."""
 
     KIND: ClassVar[int] = 67
@@ -222,7 +222,7 @@ class Inherited:
 
 
 @value
-class Entrust:
+class TransferRegisters:
     """A page of registers that a slot's giver sends to its receiver during a move."""
 
     KIND: ClassVar[int] = 68
@@ -235,7 +235,7 @@ class Entrust:
 
 
 @value
-class Entrusted:
+class RegistersTransferred:
     KIND: ClassVar[int] = 69
 
 

@@ -71,7 +71,7 @@ class Compare:
 
 
 @value
-class Descend:
+class CompareSubtrees:
     KIND: ClassVar[int] = 16
     partition: int
     branches: Sequence[int]
@@ -171,7 +171,7 @@ class Compared:
 
 
 @value
-class Descended:
+class SubtreeDigests:
     """The concatenated digests of the Merkle tree leaves (buckets) below the requested branches."""
 
     KIND: ClassVar[int] = 26

@@ -27,13 +27,13 @@ from dynamo_ray.core.messages.epochs import (
     epoch_for,
 )
 from dynamo_ray.core.messages.exact import (
-    Entrust,
     FetchExact,
     Forget,
-    Inherit,
     ListBallots,
     Operate,
+    RecoverRegisters,
     SetCutoff,
+    TransferRegisters,
     Vote,
 )
 from dynamo_ray.core.messages.messages import (
@@ -55,10 +55,10 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     Compare,
+    CompareSubtrees,
     Confirm,
     Confirmed,
     Copy,
-    Descend,
     Enumerate,
     Offer,
     Reap,
@@ -84,7 +84,16 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.core.values import value
 
-EXACT_REQUESTS = Vote, Operate, FetchExact, Inherit, Forget, Entrust, ListBallots, SetCutoff
+EXACT_REQUESTS = (
+    Vote,
+    Operate,
+    FetchExact,
+    RecoverRegisters,
+    Forget,
+    TransferRegisters,
+    ListBallots,
+    SetCutoff,
+)
 EXACT_NOT_READY = Refused(
     Code.NOT_READY, "the node does not serve exact keys yet; try another node"
 )
@@ -160,7 +169,7 @@ class Node:
         self._now_ms = self._wall_ms = 0  # as of the last tick, for uses that tolerate a stale time
         self._page_bytes = limits.batch_bytes
         self._grace_ms = int(settings.times.grace_s * 1000)
-        self._mint_max_ms = int(settings.times.message_s / 2 * 1000)
+        self._mint_max_ms = int(settings.times.max_message_lifetime_s / 2 * 1000)
         self._waiting: list[Reply] = []
         self._appended = 0
         self.synced = 0
@@ -254,7 +263,7 @@ class Node:
     def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
         if self.exact is None:  # this also refuses slot moves that include votes
             return [Reply(to, EXACT_NOT_READY)]
-        if not isinstance(message, Entrust):
+        if not isinstance(message, TransferRegisters):
             refusal_if_full = self.admission.exact_refusal(message)
             return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]
         offered = self.receiver.offered(message.partition, message.token)
@@ -275,7 +284,7 @@ class Node:
             return self.receiver.on_seal(to, message)
         if isinstance(message, Copy | Scan):
             return [page_of(replica, to, message, self._page_bytes)]
-        if isinstance(message, Compare | Descend | Enumerate):
+        if isinstance(message, Compare | CompareSubtrees | Enumerate):
             if is_valid_comparison(message, len(replica.maps)):
                 self.receiver.on_activity(message.partition, now_ms)
             return answer_comparison(replica, to, message)

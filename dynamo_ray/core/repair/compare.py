@@ -1,8 +1,9 @@
 """The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
 
 The initiator walks down a partition's Merkle tree with three read-only requests. `Compare` returns
-the digests of the branches if the roots differ. `Descend` returns the digests of the buckets in
-given branches. `Enumerate` returns the keys in given buckets, with the digests of their states.
+the digests of the branches if the roots differ. `CompareSubtrees` returns the digests of the
+buckets in given branches. `Enumerate` returns the keys in given buckets, with the digests of their
+states.
 """
 
 # Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send
@@ -17,10 +18,10 @@ from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
-    Descend,
-    Descended,
+    CompareSubtrees,
     Enumerate,
     Enumerated,
+    SubtreeDigests,
 )
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, root_of
 from dynamo_ray.core.replica.replica import Replica
@@ -33,7 +34,7 @@ BAD_COMPARISON = Refused(
 )
 NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updated; try again soon")
 
-ComparisonRequest = Compare | Descend | Enumerate
+ComparisonRequest = Compare | CompareSubtrees | Enumerate
 
 
 def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> list[Effect]:
@@ -42,9 +43,9 @@ def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> 
     if isinstance(message, Enumerate):
         return [_page(replica, to, message)]
     forest, partition = replica.forest, message.partition
-    if isinstance(message, Descend):
+    if isinstance(message, CompareSubtrees):
         rows = [forest.buckets(partition, branch) for branch in message.branches]
-        return [Reply(to, Descended(b"".join(rows)), replica.queue.last)]
+        return [Reply(to, SubtreeDigests(b"".join(rows)), replica.queue.last)]
     if not forest.is_ready(partition):
         return [Reply(to, NOT_HASHED)]
     branches = forest.branches(partition)
@@ -74,7 +75,7 @@ def _page(replica: Replica, to: Any, message: Enumerate) -> Reply:
 def is_valid_comparison(message: ComparisonRequest, partitions: int) -> bool:
     if not _is_below(message.partition, partitions):
         return False
-    if isinstance(message, Descend):
+    if isinstance(message, CompareSubtrees):
         return _are_below(message.branches, BRANCHES)
     if isinstance(message, Enumerate):
         return _are_below(message.buckets, BUCKETS) and isinstance(message.after, bytes)

@@ -27,13 +27,13 @@ from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
-from dynamo_ray.core.messages.exact import Entrust
+from dynamo_ray.core.messages.exact import TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Effect, Merge, Refused, Send, Wake
 from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
-from dynamo_ray.core.repair.replacement import SlotTakeover
+from dynamo_ray.core.repair.replacement import SlotReplacement
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import PAGE_KEYS, AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
@@ -87,7 +87,7 @@ class SlotTransfer:
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
         self.settled_ms = 0
         self._replica = replica
-        self._message: Offer | Entrust | Seal | None = None
+        self._message: Offer | TransferRegisters | Seal | None = None
         self._token = b""
         self._sent_before = 0
         self._last_sent: int | None = None
@@ -145,7 +145,7 @@ class SlotTransfer:
             if self.step is Step.OFFERING:
                 self._begin(Step.COPYING)
             return self.advance(now_ms)
-        elif isinstance(request, Entrust) and self.votes is not None:
+        elif isinstance(request, TransferRegisters) and self.votes is not None:
             return self._on_votes_reply(self.votes, request, reply, now_ms)
         elif isinstance(request, Seal) and isinstance(reply, Sealed):
             self.step, self.settled_ms = Step.SEALED, now_ms
@@ -157,7 +157,7 @@ class SlotTransfer:
         return self._send(votes.next(self._token, is_closed=self.step is Step.SEALING))
 
     def _on_votes_reply(
-        self, votes: VoteTransfer, request: Entrust, reply: Any, now_ms: int
+        self, votes: VoteTransfer, request: TransferRegisters, reply: Any, now_ms: int
     ) -> list[Effect]:
         if not votes.on_page_reply(request, reply):
             self.step = Step.FAILED
@@ -168,7 +168,7 @@ class SlotTransfer:
             self._begin(Step.COPYING)
         return self.advance(now_ms)
 
-    def _send(self, message: Offer | Entrust | Seal) -> list[Effect]:
+    def _send(self, message: Offer | TransferRegisters | Seal) -> list[Effect]:
         self._message = message
         return [Send(self.request.receiver, message)]
 
@@ -271,7 +271,7 @@ class Handover:
         self._placement: Placement | None = None
         self._givers: float | None = None  # None if they must be counted again
         self._taken_back: dict[int, Slot] = {}
-        self._inheriting = SlotTakeover(replica.node)
+        self._inheriting = SlotReplacement(replica.node)
         self._release = Release(replica)
         self._retry_at_ms: dict[int, int] = {}
         self._epoch_retry_ms: dict[int, int] = {}

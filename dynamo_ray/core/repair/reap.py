@@ -64,7 +64,7 @@ class Reaper:
         self._members = [member.node for member in ring.members]
         self._purge_ms = int(times.purge_s * 1000)
         self._grace_ms = int(times.grace_s * 1000)
-        self._message_ms = int(times.message_s * 1000)
+        self._message_ms = int(times.max_message_lifetime_s * 1000)
         self._ticks_per_scan = min(times.purge_s, times.grace_s) / SCANS_PER_PERIOD / times.tick_s
         self._keys_per_tick = self._due = KEYS_PER_TICK[0]
         self._slices = self._walk()

@@ -25,7 +25,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 
 
-class SlotTakeover:
+class SlotReplacement:
     def __init__(self, me: bytes) -> None:
         self._me = me
         self._copies = 1

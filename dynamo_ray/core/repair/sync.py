@@ -31,10 +31,10 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
-    Descend,
-    Descended,
+    CompareSubtrees,
     Enumerate,
     Enumerated,
+    SubtreeDigests,
 )
 from dynamo_ray.core.repair.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
@@ -156,7 +156,7 @@ class AntiEntropy:
                 message = Enumerate(partition, current.buckets, current.after)
                 return self._send(current.task.node, message)
             elif current.branches:
-                return self._send(current.task.node, Descend(partition, current.branches))
+                return self._send(current.task.node, CompareSubtrees(partition, current.branches))
             elif current.is_compared:
                 self._finish(current, current.is_complete)
             elif self._replica.forest.is_ready(partition):
@@ -217,7 +217,7 @@ class AntiEntropy:
     def _on_reply(self, current: Comparison, request: Any, reply: Any) -> bool:
         if isinstance(request, Compare) and isinstance(reply, Compared):
             return self._on_compared(current, reply)
-        if isinstance(request, Descend) and isinstance(reply, Descended):
+        if isinstance(request, CompareSubtrees) and isinstance(reply, SubtreeDigests):
             return self._on_descended(current, reply)
         if isinstance(request, Enumerate) and isinstance(reply, Enumerated):
             return self._on_page(current, reply)
@@ -236,7 +236,7 @@ class AntiEntropy:
             current.branches = differing(ours, reply.branches)
         return True
 
-    def _on_descended(self, current: Comparison, reply: Descended) -> bool:
+    def _on_descended(self, current: Comparison, reply: SubtreeDigests) -> bool:
         forest, partition = self._replica.forest, current.task.partition
         if len(reply.buckets) != len(current.branches) * WIDTH:
             return False

@@ -60,7 +60,7 @@ class Rows:
 
 
 @value
-class SweepDone:
+class ScanDone:
     """Effect: report that the whole partition has been read.
 
     `missing` holds the nodes that could not be read or may have lost writes.
@@ -71,10 +71,10 @@ class SweepDone:
     missing: frozenset[bytes]
 
 
-Effect = RequestPage | FetchView | Rows | SweepDone
+Effect = RequestPage | FetchView | Rows | ScanDone
 
 
-class Sweep:
+class PartitionScan:
     def __init__(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes = b""
     ) -> None:
@@ -133,7 +133,7 @@ class Sweep:
         rows = merged(self._pages.values(), end)
         effects: list[Effect] = [rows] if rows.keys else []
         if end is None:
-            return [*effects, SweepDone(frozenset(self._missing))]
+            return [*effects, ScanDone(frozenset(self._missing))]
         self._after = end
         # Only pages of stand-ins are reused, because owners must be read after the stand-ins.
         left = {n: rest_of(self._pages[n], end) for n in self._stand_ins if n in self._pages}

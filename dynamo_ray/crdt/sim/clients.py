@@ -177,7 +177,7 @@ class SharedWorkload:
         while self._resting < rounds_done * len(self.clients):
             await asyncio.sleep(self._plan.tick_s)
         times = self._cluster.settings.times
-        await asyncio.sleep(times.grace_s + times.message_s + 1)
+        await asyncio.sleep(times.grace_s + times.max_message_lifetime_s + 1)
 
     async def _work(self, worker: Worker, calls: int, queue: ChangeQueue) -> None:
         rng, plan = worker.rng, self._plan

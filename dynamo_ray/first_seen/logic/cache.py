@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from dynamo_ray.first_seen.logic.checksummed_log import SealedLog
+from dynamo_ray.first_seen.logic.checksummed_log import ChecksummedLog
 from dynamo_ray.first_seen.logic.log import MAX_INDEX_BYTES
 
 IDLE_S = 600.0
@@ -14,17 +14,17 @@ LOG_BYTES = 4000  # of a set, besides its index
 class LogCache:
     def __init__(self, value_bytes: int) -> None:
         self._value_bytes = value_bytes
-        self._logs: OrderedDict[tuple[bytes, int], tuple[SealedLog, float]] = OrderedDict()
+        self._logs: OrderedDict[tuple[bytes, int], tuple[ChecksummedLog, float]] = OrderedDict()
 
     @property
     def size(self) -> int:
         """The bytes of all cached sets."""
         return sum(LOG_BYTES + log.size for log, _ in self._logs.values())
 
-    def use(self, identity: tuple[bytes, int], now: float) -> SealedLog:
+    def use(self, identity: tuple[bytes, int], now: float) -> ChecksummedLog:
         """Return the set that `identity` names: its log's prefix, and the version of its id."""
         cached = self._logs.pop(identity, None)
-        log = cached[0] if cached else SealedLog(*identity, self._value_bytes)
+        log = cached[0] if cached else ChecksummedLog(*identity, self._value_bytes)
         self._logs[identity] = log, now
         return log
 

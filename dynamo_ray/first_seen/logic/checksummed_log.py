@@ -23,7 +23,7 @@ from dynamo_ray.first_seen.logic.checksums import (
 )
 from dynamo_ray.first_seen.logic.keys import needs_seal
 from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, SeenLog, Waiter
-from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Claim
 
 
@@ -46,10 +46,10 @@ Effect = Read | Append | ReadSeal | WriteSeal | Reply
 class _Held(NamedTuple):
     length: int  # of the log that the answer was computed from
     waiter: Waiter
-    answer: Claimed
+    answer: KeysAdded
 
 
-class SealedLog:
+class ChecksummedLog:
     """A coordinator's copy of one set. `prefix` names its log, `id_version` the id's version."""
 
     def __init__(self, prefix: bytes, id_version: int, value_bytes: int) -> None:
@@ -185,7 +185,7 @@ class SealedLog:
         """Hold back the log's answers that are not sealed, and address the rest to the callers."""
         ready = []
         for reply in replies:
-            if isinstance(reply.message, Claimed) and reply.message.flags is not None:
+            if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:
                 self._held.append(_Held(self._log.length, reply.to, reply.message))
             else:
                 ready.append(Reply(reply.to.to, reply.message))

@@ -20,7 +20,7 @@ from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic import segments
 from dynamo_ray.first_seen.logic.callers import takes_over
 from dynamo_ray.first_seen.logic.index import ClaimIndex
-from dynamo_ray.first_seen.logic.messages import Claimed
+from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Claim, MalformedSegmentError, split_digests
 
 MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
@@ -29,7 +29,7 @@ STEP_BYTES = 128 * 1024
 MAX_PAGE = 250
 MAX_WAITING = 1000
 
-LOADING = Claimed(None)
+LOADING = KeysAdded(None)
 TIMED_OUT = Refused(Code.UNKNOWN, "the coordinator could not append to the set's log in time")
 BUSY = Refused(Code.OVERLOADED, "too many calls of first_seen are waiting for this set")
 TOO_LARGE = Refused(
@@ -207,4 +207,4 @@ class SeenLog:
 
 def _answers(round_: _Round) -> list[Reply]:
     pairs = zip(round_.waiters, round_.flags, strict=True)
-    return [Reply(waiter.to, Claimed(flags)) for waiter, flags in pairs]
+    return [Reply(waiter.to, KeysAdded(flags)) for waiter, flags in pairs]

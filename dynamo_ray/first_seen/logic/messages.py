@@ -12,7 +12,7 @@ MAX_DIGESTS = 4096  # per message, which a coordinator handles in a few millisec
 
 
 @value
-class ClientClaim:
+class AddKeys:
     """A request to record the keys that no other call has claimed yet. It can be repeated."""
 
     KIND: ClassVar[int] = 82
@@ -33,7 +33,7 @@ class ClientClaim:
 
 
 @value
-class Claimed:
+class KeysAdded:
     """The reply to a claim: one byte per key, which is 1 if this claimant is the first.
 
     `flags` is None if the coordinator is still loading the log, and the client should ask again.

@@ -11,7 +11,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple, DeltaChannelHistory
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from dynamo_ray.langgraph.threads.records import Body, CheckpointEntry, Large
+from dynamo_ray.langgraph.threads.records import BlobRef, Body, CheckpointEntry
 from dynamo_ray.langgraph.threads.serializing import Decoder
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.langgraph.threads.thread import Attempts, State, Thread, Threads
@@ -147,10 +147,12 @@ class ThreadListing:
             wanted = min(4 * wanted, BATCH_CHECKPOINTS)
         await snapshot.fetch([entry.id for entry in self._matches][:most])
         batch: list[CheckpointEntry] = []
-        values: set[Large] = set()
+        values: set[BlobRef] = set()
         while self._matches and len(batch) < most and sum(v.size for v in values) < BATCH_BYTES:
             batch.append(self._matches.popleft())
-            values.update(body for body in _bodies(snapshot, batch[-1]) if isinstance(body, Large))
+            values.update(
+                body for body in _bodies(snapshot, batch[-1]) if isinstance(body, BlobRef)
+            )
         tuples = await load_tuples(self._serde, snapshot, batch)
         for entry in batch:
             self._on_read(state, entry)

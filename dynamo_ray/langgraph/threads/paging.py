@@ -13,11 +13,11 @@ from typing import NamedTuple
 from dynamo_ray.langgraph.layout import ThreadKeys
 from dynamo_ray.langgraph.threads.records import (
     ROOT,
+    BlobRef,
     Body,
     CheckpointEntry,
     Entry,
     Head,
-    Large,
     Paged,
     WritesEntry,
     encode_page,
@@ -36,18 +36,18 @@ COMMIT_BYTES = 256 * 1024  # a commit takes no further entry once it has this mu
 class Appended(NamedTuple):
     head: Head
     entries: list[Entry]  # the new entries, numbered and with references to their large values
-    values: dict[Large, bytes]  # must be written before the head
+    values: dict[BlobRef, bytes]  # must be written before the head
 
 
 def append(head: Head, drafts: Iterable[Entry]) -> Appended:
     """Add as many of `drafts` to the head as fit in one commit, and at least one."""
     entries: list[Entry] = []
-    values: dict[Large, bytes] = {}
+    values: dict[BlobRef, bytes] = {}
 
     def place(body: Body) -> Body:
-        if isinstance(body, Large) or len(body) <= INLINE_BYTES:
+        if isinstance(body, BlobRef) or len(body) <= INLINE_BYTES:
             return body
-        large = Large(head.epoch, head.value_count + len(values), len(body))
+        large = BlobRef(head.epoch, head.value_count + len(values), len(body))
         values[large] = body
         return large
 

@@ -19,7 +19,7 @@ FORMAT, NEWEST_FORMAT = 1, 2
 ROOT = ""  # the namespace of the outermost graph
 
 
-class Large(NamedTuple):
+class BlobRef(NamedTuple):
     """A reference to a large value: the `number`th that the run of `epoch` has stored."""
 
     epoch: int
@@ -27,7 +27,7 @@ class Large(NamedTuple):
     size: int
 
 
-Body = bytes | Large
+Body = bytes | BlobRef
 
 
 class CheckpointEntry(NamedTuple):
@@ -106,11 +106,11 @@ class Head(NamedTuple):
         return not self.entries and not self.flush_count
 
 
-def large_values(entry: Entry) -> list[Large]:
+def large_values(entry: Entry) -> list[BlobRef]:
     bodies = [entry.body]
     if isinstance(entry, CheckpointEntry):
         bodies += [entry.metadata, *entry.channels.values()]
-    return [body for body in bodies if isinstance(body, Large)]
+    return [body for body in bodies if isinstance(body, BlobRef)]
 
 
 def with_bodies(entry: Entry, change: Callable[[Body], Body]) -> Entry:
@@ -193,4 +193,4 @@ def _entry_from(fields: tuple[Any, ...]) -> Entry:
 
 
 def _body_from(body: Any) -> Body:
-    return body if isinstance(body, bytes) else Large._make(body)
+    return body if isinstance(body, bytes) else BlobRef._make(body)

@@ -13,11 +13,11 @@ from dynamo_ray.langgraph.threads import ordering
 from dynamo_ray.langgraph.threads.page_listing import PageListing
 from dynamo_ray.langgraph.threads.paging import FLUSH_BYTES
 from dynamo_ray.langgraph.threads.records import (
+    BlobRef,
     Body,
     CheckpointEntry,
     Entry,
     Head,
-    Large,
     WritesEntry,
     decode_head,
     decode_page,
@@ -45,7 +45,7 @@ class Snapshot:
         self._checkpoints: dict[tuple[str, str], CheckpointEntry] = {}
         self._writes: dict[tuple[str, str], list[WritesEntry]] = {}
         self._upcoming: list[int] = []  # a heap of the negated numbers that `older` has yet to pass
-        self._values: dict[Large, bytes] = {}
+        self._values: dict[BlobRef, bytes] = {}
         # Only for a log that is out of order: the sort keys, and what `older` has yet to return.
         self._ranks: dict[ordering.Name, ordering.Rank] = {}
         self._sorted: list[CheckpointEntry] | None = None
@@ -136,7 +136,7 @@ class Snapshot:
 
     async def load(self, bodies: Iterable[Body]) -> None:
         """Read the large values among `bodies` for `bytes_of`, and forget all others."""
-        wanted = {body for body in bodies if isinstance(body, Large)}
+        wanted = {body for body in bodies if isinstance(body, BlobRef)}
         self._values = {one: value for one, value in self._values.items() if one in wanted}
         area = self.head.value_area
         pieces = {one: self._keys.pieces(area, one) for one in wanted - self._values.keys()}
@@ -148,7 +148,7 @@ class Snapshot:
             self._values[one] = b"".join(found.pop(key).value or b"" for key in keys)
 
     def bytes_of(self, body: Body) -> bytes:
-        return self._values[body] if isinstance(body, Large) else body
+        return self._values[body] if isinstance(body, BlobRef) else body
 
     async def report_missing(self, what: str) -> NoReturn:
         await self._check_current()

@@ -11,7 +11,7 @@ from dynamo_ray.langgraph.connection import Backoff, Connection
 from dynamo_ray.langgraph.errors import ThreadBusyError
 from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
 from dynamo_ray.langgraph.threads import garbage, paging
-from dynamo_ray.langgraph.threads.records import Head, Large, decode_head, encode_head
+from dynamo_ray.langgraph.threads.records import BlobRef, Head, decode_head, encode_head
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
 from dynamo_ray.process import runtime
 
@@ -72,7 +72,7 @@ class Thread:
         self,
         state: State,
         change: Callable[[Head], Head],
-        values: Mapping[Large, bytes] | None = None,
+        values: Mapping[BlobRef, bytes] | None = None,
     ) -> State:
         """Replace the head with `change(head)` if it is unchanged, after writing `values`.
 

@@ -21,7 +21,7 @@ from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import BadRequestError, DataDirectoryError
-from dynamo_ray.profiles.files import CHARTER_FILE, load_profile
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
 from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
 from dynamo_ray.wire.encryption import SECRET
 
@@ -49,7 +49,7 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
     from dynamo_ray.redis.admin import port_setting
 
     port = stored.redis_port
-    if port is None or arguments.redis_port or port_setting.read(stored.charter.cluster_id, port):
+    if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
         return stored
     _log.warning("the Redis port stays off; give --redis-port %d to switch it on again", port)
     return replace(stored, redis_port=None)
@@ -59,14 +59,14 @@ def publish(stored: StoredCluster) -> None:
     """Set the port in Ray for a starting cluster. Call this before any coordinator starts."""
     from dynamo_ray.redis.admin import port_setting
 
-    if stored.redis_port != port_setting.read(stored.charter.cluster_id):
-        port_setting.write(stored.charter.cluster_id, stored.redis_port)
+    if stored.redis_port != port_setting.read(stored.config.cluster_id):
+        port_setting.write(stored.config.cluster_id, stored.redis_port)
 
 
 def wait_until_open(stored: StoredCluster) -> None:
     """Wait for the coordinators of a starting cluster to open the Redis port; log any problems."""
     if stored.redis_port is not None:
-        for problem in _applied(stored.charter.name, stored.redis_port).problems:
+        for problem in _applied(stored.config.name, stored.redis_port).problems:
             _log.warning("%s", problem)
 
 
@@ -76,7 +76,7 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
     from dynamo_ray.redis.admin import port_setting
 
     place = fleet.locate(cluster)
-    cluster_id = place.charter.cluster_id
+    cluster_id = place.config.cluster_id
     described = fleet.describe(fleet.members(cluster), fleet.POLL_S)
     if port is not None:  # nothing may prevent switching off
         _check_members(fleet.merged(place.view, described.values()), described)
@@ -152,7 +152,7 @@ def _save(cluster: str, cluster_id: bytes, port: int | None, described: Describe
         if any(placement.do_on_each(directory.keep_redis_port, *arguments)):
             return
     yield (
-        f"the change was not saved in {CHARTER_FILE} ({why}); give --redis-port {port or OFF} when"
+        f"the change was not saved in {CONFIG_FILE} ({why}); give --redis-port {port or OFF} when"
         " you start the cluster again"
     )
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from dynamo_ray.admin.status import Status, status
 from dynamo_ray.cluster.connecting import (
-    Way,
+    ConnectArguments,
     connect_args,
     credentials_of,
     open_with_token,
@@ -30,7 +30,7 @@ def redis_url(
     return known.redis.url_with(password)
 
 
-def status_and_token(way: Way) -> tuple[Status, str]:
+def status_and_token(way: ConnectArguments) -> tuple[Status, str]:
     """Return the status and the client token of the cluster that `way` leads to."""
 
     async def query() -> tuple[Status, str]:

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import STATUS, VIEW, WHERE
@@ -152,11 +152,13 @@ class _Caller:
         self._on_reply(kind, list(fields))
 
 
-async def embedded_channel(charter: Charter, secrets: list[bytes], view: View) -> EmbeddedChannel:
+async def embedded_channel(
+    config: ClusterConfig, secrets: list[bytes], view: View
+) -> EmbeddedChannel:
     """Start a coordinator inside this process, and return a channel to it."""
-    server = CoordinatorServer(charter, secrets, runtime.random_bytes(8), view)
+    server = CoordinatorServer(config, secrets, runtime.random_bytes(8), view)
     server.start_embedded()
-    await server.wait_for_nodes(charter.settings.times.suspect_s)
+    await server.wait_for_nodes(config.settings.times.suspect_s)
     if server.peers:  # or else nobody can tell it of any node
-        await server.wait_for_nodes(READY_S, at_least=charter.settings.n)
+        await server.wait_for_nodes(READY_S, at_least=config.settings.n)
     return EmbeddedChannel(server)

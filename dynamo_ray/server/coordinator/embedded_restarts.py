@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import Charter, charter_from
-from dynamo_ray.core.membership.levels import agree_on_other_charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
+from dynamo_ray.core.membership.levels import agree_on_other_config
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
@@ -39,7 +39,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._draining: CoordinatorServer | None = None
         self._closed = self._looking = False
         self._on_view: Callable[[list[Any]], None] = ignore
-        self._new_charter: Charter | None = None
+        self._new_config: ClusterConfig | None = None
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
     def close(self) -> None:
@@ -60,29 +60,29 @@ class EmbeddedCoordinator(EmbeddedChannel):
     async def _watch(self) -> None:
         while not self._closed:
             await asyncio.sleep(POLL_S)
-            charter, self._new_charter = self._new_charter, None
+            config, self._new_config = self._new_config, None
             if not _reaches_a_node(self._server):
                 await self._move()
-            elif charter is not None and charter != self._server.charter:
-                await self._adopt(charter)
+            elif config is not None and config != self._server.config:
+                await self._adopt(config)
             else:
-                self._ask_for_new_charter()
+                self._ask_for_new_config()
 
-    def _ask_for_new_charter(self) -> None:
+    def _ask_for_new_config(self) -> None:
         server = self._server
         nodes = server.connected_nodes()
-        if agree_on_other_charter(nodes, server.charter.revision):
+        if agree_on_other_config(nodes, server.config.revision):
             peer = server.peers[nodes[0].member]
-            peer.call(VIEW, (), self._on_charter, ignore, timeout_s=server.settings.times.peer_s)
+            peer.call(VIEW, (), self._on_config, ignore, timeout_s=server.settings.times.peer_s)
 
-    def _on_charter(self, kind: int, fields: list[Any]) -> None:
+    def _on_config(self, kind: int, fields: list[Any]) -> None:
         with suppress(ValueError, TypeError, IndexError):  # a newer release's unknown settings
-            self._new_charter = charter_from(json.loads(fields[1]))
+            self._new_config = config_from(json.loads(fields[1]))
 
-    async def _adopt(self, charter: Charter) -> None:
+    async def _adopt(self, config: ClusterConfig) -> None:
         old, self._looking = self._server, True
         try:
-            found = await embedded_channel(charter, old._secrets, old.view)
+            found = await embedded_channel(config, old._secrets, old.view)
         finally:
             self._looking = False
         if self._closed or not _reaches_a_node(found._server):
@@ -104,7 +104,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         old, new = self._server, found._server
         # A lookup during an outage can return old addresses or none, and the next one may be late.
         if self._closed or _reaches_a_node(old) or not _reaches_a_node(new):
-            if not self._closed and new.charter.cluster_id == old.charter.cluster_id:
+            if not self._closed and new.config.cluster_id == old.config.cluster_id:
                 old.learn(new.view)
             found.close()
             return
@@ -114,10 +114,10 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._draining = old = self._server
         self.connection.connected = False
         self._use(found)
-        if self._server.charter != old.charter:
+        if self._server.config != old.config:
             self.call(VIEW, (), lambda _, fields: self._on_view(fields), ignore)
         await asyncio.sleep(DRAIN_S)
-        while old.in_flight and self._server.charter != old.charter:
+        while old.in_flight and self._server.config != old.config:
             await asyncio.sleep(POLL_S)  # every request ends by its deadline
         self._close_draining()
 

@@ -17,12 +17,12 @@ from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import (
     FIRST_REVISION,
     Level,
-    charter_bits,
-    published_charters,
+    config_bits,
+    published_configs,
 )
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import (
@@ -53,7 +53,7 @@ from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
-from dynamo_ray.first_seen.logic.messages import ClientClaim
+from dynamo_ray.first_seen.logic.messages import AddKeys
 from dynamo_ray.first_seen.server import ClaimRequests
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.port import RedisPort
@@ -76,9 +76,9 @@ SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use a
 
 
 class CoordinatorServer(Member):
-    def __init__(self, charter: Charter, secrets: list[bytes], me: bytes, view: View) -> None:
-        super().__init__(charter, secrets, me, view)
-        settings, contexts = charter.settings, ContextKeys(charter.cluster_id, secrets)
+    def __init__(self, config: ClusterConfig, secrets: list[bytes], me: bytes, view: View) -> None:
+        super().__init__(config, secrets, me, view)
+        settings, contexts = config.settings, ContextKeys(config.cluster_id, secrets)
         routing = RoutingContext(self.ring, settings, contexts)
         self.coordinator = Coordinator(routing)
         self.exact_requests = ExactRequests(routing)
@@ -183,7 +183,7 @@ class CoordinatorServer(Member):
         answer = self.answers.instrument(message, now, answer)
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
-        elif isinstance(message, ClientClaim):
+        elif isinstance(message, AddKeys):
             self.claims.ask(message, expires, answer)
         else:
             self.start(message, expires, answer, client)
@@ -306,7 +306,7 @@ class CoordinatorServer(Member):
         known["late_replies"] = self.coordinator.late_replies
         known["missed"] = self.coordinator.missed.to_dict()
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
-        if published_charters(self.connected_nodes()) - {charter_bits(self.charter.revision)}:
+        if published_configs(self.connected_nodes()) - {config_bits(self.config.revision)}:
             known["advice"].append(MIXED_SETTINGS)
         return known | self.extra_status() | (self.redis.status() if self.redis else {})
 
@@ -352,7 +352,7 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
 
 
 async def open_coordinator(
-    charter: Charter,
+    config: ClusterConfig,
     secrets: list[bytes],
     name: str,
     host: str,
@@ -366,11 +366,11 @@ async def open_coordinator(
         runtime.random_bytes(8),
         wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),
     )
-    server = CoordinatorServer(charter, secrets, me, view)
-    identity = Identity(charter.cluster_id, me, incarnation)
+    server = CoordinatorServer(config, secrets, me, view)
+    identity = Identity(config.cluster_id, me, incarnation)
     # Connect before listening: an unconnected node looks failed, so a retried put that this node
     # has already minted would be minted a second time elsewhere.
-    await server.wait_for_nodes(charter.settings.times.suspect_s)
+    await server.wait_for_nodes(config.settings.times.suspect_s)
     host, port = await server.open(host, port, identity)
     record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)
     server.join(replace(record, zone=zone, machine=machine))

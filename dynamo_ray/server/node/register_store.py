@@ -16,7 +16,7 @@ from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace
@@ -331,7 +331,7 @@ class _RegisterSnapshotTask(SnapshotTask):
         return False
 
 
-def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterStore:
+def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:
     """Open and recover a node's store of exact-key registers. Raises StorageError on failure.
 
     Call `open_storage` first, because that locks the data directory and detects a lost disk.
@@ -344,7 +344,7 @@ def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterS
             home.sync_dir("")
             disk = disks.disk_at(Path(data_dir) / FOLDER)
             with recovery_advice(disk):
-                store = Store.open(disk, exact_options(home, opening_of(charter, member, False)))
+                store = Store.open(disk, exact_options(home, opening_of(config, member, False)))
         except WriteFailedError as error:
             _log.error("exact keys are unavailable until disk space is freed: %s", error)
             return None
@@ -353,4 +353,4 @@ def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterS
                 mark_voted(home)  # restore the deleted marker, in case exact/ is deleted next
         return disk, store
 
-    return RegisterStore(home, open_store, charter.settings)
+    return RegisterStore(home, open_store, config.settings)

@@ -17,13 +17,13 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.membership.cluster_config import Charter
-from dynamo_ray.core.membership.levels import FIRST_REVISION, charter_bits
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import ExchangeViews, check_epoch
-from dynamo_ray.core.messages.exact import Inherit
+from dynamo_ray.core.messages.exact import RecoverRegisters
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import (
     AllRefused,
@@ -41,10 +41,10 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     Compare,
+    CompareSubtrees,
     Confirm,
     Copy,
     CopyWithin,
-    Descend,
     Enumerate,
     Offer,
     Reap,
@@ -87,7 +87,7 @@ LEASE_CHANGES = 1024  # the most that one lease logs, so that recording them tak
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
-_READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
+_READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
 _EXACT = tuple(request.KIND for request in EXACT_REQUESTS)
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
@@ -98,7 +98,7 @@ _log = logging.getLogger("dynamo_ray.server")
 class NodeServer(Member):
     def __init__(
         self,
-        charter: Charter,
+        config: ClusterConfig,
         secrets: list[bytes],
         me: bytes,
         view: View,
@@ -106,15 +106,15 @@ class NodeServer(Member):
         registers: RegisterStore,
         budget: MemoryBudget,
     ) -> None:
-        super().__init__(charter, secrets, me, view)
+        super().__init__(config, secrets, me, view)
         self._incoming = IncomingConnections(me, self.peers)
         self.storage = storage
         self.had_peers = storage.had_view and any(node != me for node in view.nodes())
         """Whether the data directory had the address of another node when the server started."""
-        replica = Replica(me, charter.settings, storage.maps, self.placement.owned(me))
+        replica = Replica(me, config.settings, storage.maps, self.placement.owned(me))
         storage.init_replica(replica)
         self._exact_keys = ExactKeyDriver(self, registers)
-        self.node = Node(replica, charter.settings, self.placement, storage.granted)
+        self.node = Node(replica, config.settings, self.placement, storage.granted)
         self._census = Census(replica.maps, scan_states)
         self.incarnation = b""
         self._log = Writer[Persist](
@@ -161,7 +161,7 @@ class NodeServer(Member):
                 message = from_fields(kind, fields[2:])
             except BadMessageError as error:
                 message = Refused(Code.BAD_REQUEST, str(error))
-        if isinstance(message, Inherit) and not self.storage.is_saved(self.view):
+        if isinstance(message, RecoverRegisters) and not self.storage.is_saved(self.view):
             # The view must be on disk first. Otherwise, after a power loss, both this node and the
             # node that it replaced might count as heirs.
             message = Refused(
@@ -444,7 +444,7 @@ class NodeServer(Member):
         self.incarnation = incarnation
         self.node.on_incarnation(incarnation)
         if self.record is not None:
-            revision = FIRST_REVISION + charter_bits(self.charter.revision)
+            revision = FIRST_REVISION + config_bits(self.config.revision)
             self.announce(replace(self.record, incarnation=incarnation, revision=revision))
 
     def start_voting(self) -> None:
@@ -585,7 +585,7 @@ class NodeServer(Member):
 
 
 async def open_node(
-    charter: Charter,
+    config: ClusterConfig,
     secrets: list[bytes],
     member: RingMember,
     data_dir: str,
@@ -602,11 +602,11 @@ async def open_node(
     budget = MemoryBudget()
     recovering = recovering or RecoveryProgress(member.name)
     storage = await asyncio.to_thread(
-        open_storage, charter, member, data_dir, first_start, recovering
+        open_storage, config, member, data_dir, first_start, recovering
     )
     known = storage.recover_view(view)
-    registers = await asyncio.to_thread(open_registers, data_dir, charter, member)
-    server = NodeServer(charter, secrets, member.node, known, storage, registers, budget)
+    registers = await asyncio.to_thread(open_registers, data_dir, config, member)
+    server = NodeServer(config, secrets, member.node, known, storage, registers, budget)
     if not storage.is_held_back:
         server.start_voting()
     before = known.nodes().get(member.node)
@@ -621,7 +621,7 @@ async def open_node(
                 f"node {member.name} cannot start, because it cannot write to {data_dir}; free disk"
                 " space and restart the node"
             )
-    identity = Identity(charter.cluster_id, member.node, incarnation)
+    identity = Identity(config.cluster_id, member.node, incarnation)
     try:
         host, port = await server.open(host, before.port if before else 0, identity)
     except PortInUseError:
@@ -630,7 +630,7 @@ async def open_node(
     server.join(
         MemberRecord(
             incarnation,
-            FIRST_REVISION + charter_bits(charter.revision),
+            FIRST_REVISION + config_bits(config.revision),
             member.node,
             NODE_ROLE,
             member.name,

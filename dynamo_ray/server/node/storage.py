@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.messages import Persist
@@ -91,9 +91,9 @@ class SnapshotSchedule:
 
 class NodeStorage:
     def __init__(
-        self, disk: RealDisk, store: Store, charter: Charter, recovering: RecoveryProgress
+        self, disk: RealDisk, store: Store, config: ClusterConfig, recovering: RecoveryProgress
     ) -> None:
-        times, limits = charter.settings.times, charter.settings.limits
+        times, limits = config.settings.times, config.settings.limits
         keep_ms = int(times.remember_s * 1000)
         self.puts = RecentPuts(keep_ms, limits.remembered_puts, new_map)
         self.puts.remember(load_puts(disk).items())
@@ -373,24 +373,28 @@ def size_of(record: Persist | PersistVotes) -> int:
 
 
 def open_storage(
-    charter: Charter, member: Member, data_dir: str, first_start: bool, recovering: RecoveryProgress
+    config: ClusterConfig,
+    member: Member,
+    data_dir: str,
+    first_start: bool,
+    recovering: RecoveryProgress,
 ) -> NodeStorage:
     """Open a node's data directory and recover its data. Raises StorageError if that fails."""
     warm_up()
     disk = disks.disk_at(Path(data_dir))
     mark_legacy(disk, first_start)
-    store = Store.open(disk, opening_of(charter, member, first_start))
-    return NodeStorage(disk, store, charter, recovering)
+    store = Store.open(disk, opening_of(config, member, first_start))
+    return NodeStorage(disk, store, config, recovering)
 
 
-def opening_of(charter: Charter, member: Member, first_start: bool) -> OpenOptions:
+def opening_of(config: ClusterConfig, member: Member, first_start: bool) -> OpenOptions:
     return OpenOptions(
-        charter.cluster_id,
+        config.cluster_id,
         member.node,
         runtime.random_bytes(8),
         member.name,
-        charter.settings.partitions,
-        charter.settings.durability,
+        config.settings.partitions,
+        config.settings.durability,
         disks.boot_id(),
         runtime.wall_ms(),
         first_start,

@@ -12,13 +12,13 @@ from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import (
     ClientExact,
-    Entrust,
     FetchExact,
     Forget,
-    Inherit,
     ListBallots,
     Operate,
+    RecoverRegisters,
     SetCutoff,
+    TransferRegisters,
     Vote,
     level_of,
 )
@@ -37,7 +37,11 @@ from dynamo_ray.storage.earlier import mark_legacy
 
 MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys(
-        [one.KIND for one in (ClientExact, Operate, Vote, Inherit, Entrust, Forget)], Level.EXACT
+        [
+            one.KIND
+            for one in (ClientExact, Operate, Vote, RecoverRegisters, TransferRegisters, Forget)
+        ],
+        Level.EXACT,
     ),
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
     FetchExact.KIND: Level.QUORUM_READS,

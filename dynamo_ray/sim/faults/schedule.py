@@ -40,8 +40,9 @@ POINTS = (
     ("n", ("Mint", "Merge", "appended", "synced", "Merged", "Fetch", "incarnation")),
     ("c", ("Minted", "Merged", "ClientPut", "Fetched")),
 )
+_REGISTER_PAGES = ("RecoverRegisters", "RecoveredRegisters", "TransferRegisters")
 EXACT_POINTS = (
-    ("n", ("Operate", "Vote", "Voted", "voted", "noted", "Inherit", "Inherited", "Entrust")),
+    ("n", ("Operate", "Vote", "Voted", "voted", "noted", *_REGISTER_PAGES)),
     ("c", ("ClientExact", "ExactDone")),
 )
 EXACT_POINTS_MAX = 4

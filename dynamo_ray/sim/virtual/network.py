@@ -19,7 +19,7 @@ Address = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class LinkQuality:
     """The latency and reliability of all simulated network links.
 
     - `loss` is the probability that data is delayed by a retransmission.
@@ -36,11 +36,11 @@ class Weather:
     split_share: float = 0.02
 
 
-DEFAULT_LINKS = Weather()
+DEFAULT_LINKS = LinkQuality()
 
 
 class Network:
-    def __init__(self, world: World, weather: Weather = DEFAULT_LINKS) -> None:
+    def __init__(self, world: World, weather: LinkQuality = DEFAULT_LINKS) -> None:
         self.world = world
         self.weather = weather
         self.rng = world.stream("network")

@@ -78,7 +78,7 @@ class Worker:
         if self.is_embedded:
 
             async def start() -> EmbeddedChannel:
-                return await embedded_channel(cluster.charter, [cluster.secret], cluster.view())
+                return await embedded_channel(cluster.config, [cluster.secret], cluster.view())
 
             channel = EmbeddedCoordinator(await start(), start)
             cluster.embedded_channels.append(channel)

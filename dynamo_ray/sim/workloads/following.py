@@ -100,7 +100,7 @@ class FollowingRun(Run):
         ray = self.ray
         if ray.journal.has_work or ray.is_acting:
             yield f"changes are unfinished: {ray.journal}"
-        placement = placed(self.cluster.charter, self.cluster.view())
+        placement = placed(self.cluster.config, self.cluster.view())
         used = sorted(one.machine for one in placement.ring.members)
         wanted = sorted(one for one in ray.machines if ray.reaches(one) and one not in ray.draining)
         if used != wanted:

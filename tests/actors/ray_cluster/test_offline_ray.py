@@ -199,8 +199,8 @@ def test_local_cluster_is_found_although_the_ray_address_is_local(
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     save_profile(Profile("a", "", ["127.0.0.1:1"], "token", ray_address="127.0.0.1:2"))
     program = (
-        f"{STAND_IN}from dynamo_ray.cluster.connecting import Way, locations_of\n"
-        "print(next(locations_of(Way('a'))).token)"
+        f"{STAND_IN}from dynamo_ray.cluster.connecting import ConnectArguments, locations_of\n"
+        "print(next(locations_of(ConnectArguments('a'))).token)"
     )
     output = output_of(program, tmp_path, RAY_ADDRESS="local", DYNAMO_RAY_HOME=str(tmp_path))
     assert output == "token\n"

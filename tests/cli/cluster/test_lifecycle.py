@@ -81,7 +81,7 @@ class FakeRay:
             def __init__(self) -> None:
                 self.name = name
 
-            class charter:
+            class config:
                 cluster_id = bytes.fromhex(fake.cluster_id)
 
             def stop(self) -> None:
@@ -211,7 +211,7 @@ def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
 def test_start_plan_checks_existing_data_directory(
     dr: Command, fake: FakeRay, carts: Threaded, tmp_path: Path
 ) -> None:
-    given = {**carts.cluster.charter.to_dict(), "secrets": []}
+    given = {**carts.cluster.config.to_dict(), "secrets": []}
     (tmp_path / "CLUSTER.json").write_text(json.dumps(given))
     assert dr("start", "other", "--data-dir", str(tmp_path), "--dry-run").code == 8
     (tmp_path / "CLUSTER.json").write_text(json.dumps({**given, "name": "other"}))

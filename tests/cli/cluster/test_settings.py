@@ -15,7 +15,7 @@ from tests.system.upgrade.test_reconfiguring import ALL, Configured, interrupt
 @pytest.fixture
 def fake(tmp_path, monkeypatch):
     cluster = Configured(tmp_path / "data", monkeypatch)
-    monkeypatch.setattr(settings, "attached", lambda _: cluster.place.charter)
+    monkeypatch.setattr(settings, "attached", lambda _: cluster.place.config)
     return cluster
 
 

@@ -297,7 +297,7 @@ def test_backup_commands_count_exact_keys(
     dr: Command, fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = fragile.cluster
-    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+    inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
     monkeypatch.setattr(cli.repair.backup, "internals_of", lambda name: inside)
     dr("put", "k", "v", "--exact")
     assert b"exact" not in dr("backup", "list", str(tmp_path)).out

@@ -297,7 +297,7 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
     internals = {
-        name: ClusterInternals(one.cluster.charter, one.cluster.view(), one.cluster.secrets)
+        name: ClusterInternals(one.cluster.config, one.cluster.view(), one.cluster.secrets)
         for name, one in {"carts": carts, "other": other}.items()
     }
     monkeypatch.setattr(cli.repair.backup, "internals_of", internals.__getitem__)
@@ -323,7 +323,7 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
 def test_restore_merges_with_a_set_that_another_cluster_has_under_the_same_key(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
-    found = ClusterInternals(other.cluster.charter, other.cluster.view(), other.cluster.secrets)
+    found = ClusterInternals(other.cluster.config, other.cluster.view(), other.cluster.secrets)
     monkeypatch.setattr(cli.repair.backup, "internals_of", {"other": found}.__getitem__)
     unfolded_set(client, key)
     backup = dr("backup", "create", str(tmp_path / "backups"), "-c", "carts").out.decode().strip()

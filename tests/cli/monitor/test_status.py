@@ -60,13 +60,13 @@ def test_status_reports_lost_ray_head(dr: Command, carts: Threaded) -> None:
     assert profile is not None
     with socket.create_server(("127.0.0.1", 0)) as head:
         address = f"[::ffff:127.0.0.1]:{head.getsockname()[1]}"
-        charter = carts.cluster.charter
-        own = replace(profile, name=charter.name, cluster_id=charter.cluster_id.hex())
+        config = carts.cluster.config
+        own = replace(profile, name=config.name, cluster_id=config.cluster_id.hex())
         save_profile(replace(own, ray_address=address))
         assert "Ray's head" not in dr("status", "-c", "carts").out.decode()
     done = dr("status", "-c", "carts")
     assert done.code == 0 and f"! Ray's head at {address} does not answer" in done.out.decode()
-    assert f"`dynamo-ray stop {charter.name}`" in done.out.decode()
+    assert f"`dynamo-ray stop {config.name}`" in done.out.decode()
     assert dr("status", "-c", "carts", "--json").json["ray_head_lost"] == address
 
 
@@ -78,7 +78,7 @@ def test_status_exits_9_and_names_dead_node(dr: Command, fragile: Threaded) -> N
     assert "DEGRADED" in text and "n2 is down" in text and "2 of 3 owners up" in text
     copies = dr("status", "--json").json["partitions_by_copies_up"]
     assert copies["2"] > 0 and sum(copies.values()) == 256
-    CrashHistory(fragile.cluster.charter.name, "n2", "life").note(
+    CrashHistory(fragile.cluster.config.name, "n2", "life").note(
         "OSError: the disk takes no writes"
     )
     assert "! n2 is down: OSError: the disk takes no writes\n" in dr("status").out.decode()

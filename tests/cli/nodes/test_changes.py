@@ -33,7 +33,7 @@ class FakeCluster:
         self.calls: list[tuple[Any, ...]] = []
         self.failure: Exception | None = None
         self.interrupted = False
-        self.charter = StartArguments({}, None, (), ()).charter(self.name)
+        self.config = StartArguments({}, None, (), ()).config(self.name)
 
     def _do(self, *what: Any, moved: Callable[[Transfers], None], **_: Any) -> str:
         self.calls.append(what)
@@ -82,7 +82,7 @@ def test_node_add_warns_that_replication_factor_is_one(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:
     assert "cannot change" not in dr("node", "add", "--dry-run").err
-    fake.charter = StartArguments({}, 1, (), ()).charter("carts")
+    fake.config = StartArguments({}, 1, (), ()).config("carts")
     assert (
         "; each key stays on one node only, and this cannot change"
         in dr("node", "add", "--dry-run").err

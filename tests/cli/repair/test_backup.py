@@ -27,7 +27,7 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def give(name: str, threaded: Threaded) -> None:
         cluster = threaded.cluster
-        found = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+        found = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
         monkeypatch.setattr(cli.repair.backup, "internals_of", {name: found}.__getitem__)
 
     return give
@@ -104,9 +104,9 @@ def test_a_cluster_handle_backs_up_and_restores(
     fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     loopback = fragile.cluster
-    found = ClusterInternals(loopback.charter, loopback.view(), loopback.secrets)
+    found = ClusterInternals(loopback.config, loopback.view(), loopback.secrets)
     monkeypatch.setattr("dynamo_ray.cluster.lifecycle.internals", lambda name: found)
-    cluster = Cluster(loopback.charter, fragile.address, loopback.token)
+    cluster = Cluster(loopback.config, fragile.address, loopback.token)
     with cluster.connect(timeout_s=20) as client:
         client.put("k", b"good")
         where = cluster.backup(tmp_path, exact=False)

@@ -45,10 +45,10 @@ def cluster(tmp_path: Path) -> Path:
     folder = tmp_path / "carts"
     settings = {"partitions": PARTITIONS, "n": 2, "r": 1, "w": 1}
     founded = create_or_read(folder, "carts", StartArguments(settings, 3, (), ()))
-    owner = founded.charter.members[1].node
-    for member in founded.charter.members:
+    owner = founded.config.members[1].node
+    for member in founded.config.members:
         opening = OpenOptions(
-            founded.charter.cluster_id,
+            founded.config.cluster_id,
             member.node,
             b"",
             member.name,
@@ -97,9 +97,9 @@ def test_inspect_shows_identity_and_contents_of_data_directory(dr: Command, clus
     assert done.code == 0 and done.json["schema"] == "dynamo_ray.data_inspect/1"
     assert [one["name"] for one in done.json["nodes"]] == ["n1", "n2", "n3"]
     one = done.json["nodes"][0]
-    charter = json.loads((cluster / "CLUSTER.json").read_text())
-    assert one["cluster_id"] == charter["cluster_id"]
-    assert one["node_id"] == charter["members"][0]["node"]
+    config = json.loads((cluster / "CLUSTER.json").read_text())
+    assert one["cluster_id"] == config["cluster_id"]
+    assert one["node_id"] == config["members"][0]["node"]
     assert (one["format"], one["partitions"], one["durability"]) == (1, PARTITIONS, "written")
     assert one["doubted"] == [] and one["quarantine"] == [] and one["used_by"] is None
     assert abs(one["incarnation_ms"] - time.time() * 1000) < 600_000
@@ -182,10 +182,10 @@ def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: P
     assert [Path(one["directory"]).name for one in done.json["nodes"]] == ["n1", "n3"]
     assert all(one["clean"] for one in done.json["verified"])
     shown = dr("data", "inspect", str(cluster), "--json").json["nodes"]
-    charter = read_stored(cluster).charter
-    assert charter is not None
+    config = read_stored(cluster).config
+    assert config is not None
     for one, seen in zip(done.json["verified"], (shown[0], shown[2]), strict=True):
-        owned = placed(charter, View()).owned(bytes.fromhex(seen["node_id"]))
+        owned = placed(config, View()).owned(bytes.fromhex(seen["node_id"]))
         assert seen["doubted"] and one["doubted"] == len(owned.intersection(seen["doubted"]))
     assert "quarantine" in done.err and "snap-0000000000000002/" in done.err
     assert dr("data", "verify", str(cluster)).code == 0
@@ -207,9 +207,9 @@ def test_verify_counts_only_owned_partitions_as_awaiting_comparison(
     assert known is not None
     identity.save(disk, replace(known, doubted=frozenset(range(PARTITIONS))))
     disk.close()
-    charter = read_stored(cluster).charter
-    assert charter is not None
-    owned = len(placed(charter, View()).owned(known.node_id))
+    config = read_stored(cluster).config
+    assert config is not None
+    owned = len(placed(config, View()).owned(known.node_id))
     assert 0 < owned < PARTITIONS
     done = dr("data", "verify", str(cluster / "n1"))
     assert f"{owned} partitions wait to be compared" in done.err + done.out.decode()

@@ -37,7 +37,7 @@ class Setup:
 
     async def _open(self):
         cluster = self.cluster
-        channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+        channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
         self.server = channel._server
         session = Session([], None, {"here": channel})
         await session.open(5.0)
@@ -187,7 +187,7 @@ def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):
     endless, real = threading.Event(), waits._has_events
 
     def poll(timeout_ms):
-        connection = setup.server.peers[setup.cluster.charter.member(first).node].connection
+        connection = setup.server.peers[setup.cluster.config.member(first).node].connection
         if connection is not None and connection.is_idle and not endless.is_set():
             endless.set()
             timeout_ms = 15_000

@@ -36,10 +36,10 @@ from dynamo_ray.native import module
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import client_credentials, client_token
-from dynamo_ray.wire.listener import Door, serve
+from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
-from tests.client.transport.test_single_requests import CHARTER, PUT_DONE, SECRET, Coordinator
+from tests.client.transport.test_single_requests import CONFIG, PUT_DONE, SECRET, Coordinator
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 
@@ -52,7 +52,7 @@ class Setup:
         self.loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
-        door = Door(Identity(CHARTER.cluster_id, b"c" * 8, bytes(14)), [SECRET])
+        door = ListenerConfig(Identity(CONFIG.cluster_id, b"c" * 8, bytes(14)), [SECRET])
         handle, options = self.coordinator.handle, Options(encrypt=encrypt)
         self.listener = self.run(serve("127.0.0.1", 0, handle, config=door, options=options))
         self._options = Options(interval_s=ping_s, missed_pings=1000)
@@ -69,7 +69,7 @@ class Setup:
             options=self._options,
         )
         session = Session([], None, {"c1": peer}, opens=lambda record: peer)
-        session._learn_charter(json.dumps(CHARTER.to_dict()))
+        session._learn_config(json.dumps(CONFIG.to_dict()))
         assert await peer.wait_connected(5)
         return AsyncClient(session)
 

@@ -60,7 +60,7 @@ class ConnectedRay:
         """Return the cluster's connection details, in place of the subprocess of `inquiry.ask`."""
         assert (name, ray_address) == ("carts", RAY)
         return {
-            "charter": self.cluster.charter.to_dict(),
+            "charter": self.cluster.config.to_dict(),
             "secrets": self.cluster.secrets,
             "view": self.cluster.view().to_rows(),
             "addresses": [f"{host}:{port}" for host, port in self.cluster.addresses],

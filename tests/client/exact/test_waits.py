@@ -21,7 +21,7 @@ from dynamo_ray import (
 )
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.exact.gc import ExactSweeper
+from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.messages import long_polls
 from dynamo_ray.core.messages.encoding import to_fields
@@ -115,7 +115,7 @@ def test_refused_write_and_delete_of_nothing_end_no_wait(tmp_path):
 
 
 def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
-    monkeypatch.setattr(ExactSweeper, "_step", lambda *_: [])  # it may lag behind
+    monkeypatch.setattr(GarbageCollector, "_step", lambda *_: [])  # it may lag behind
 
     async def story():
         async with serving(tmp_path) as (cluster, exact, writer):
@@ -354,7 +354,7 @@ def test_wait_polls_slowly_if_the_cluster_cannot_watch(tmp_path, monkeypatch, la
 def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
     async def story():
         async with serving(tmp_path) as (cluster, _, writer):
-            channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+            channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             session = Session([], None, {"here": channel})
             await session.open(1)
             async with AsyncClient(session) as client:

@@ -26,13 +26,13 @@ def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) 
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             session = client.session
-            charter = cluster.charter.to_dict()
-            charter["settings"]["times"]["of_tomorrow_s"] = 1.0
-            session.learn([session.view.to_rows(), json.dumps(charter)])
+            config = cluster.config.to_dict()
+            config["settings"]["times"]["of_tomorrow_s"] = 1.0
+            session.learn([session.view.to_rows(), json.dumps(config)])
             await client.put("key", b"value")
             assert (await client.get("key")).value == b"value"
             with pytest.raises(ValueError, match="of_tomorrow_s"):
-                _ = session.charter
+                _ = session.config
 
     run(story())
 
@@ -45,7 +45,7 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
 
     async def story() -> None:
         before, after = Loopback(tmp_path / "before"), Loopback(tmp_path / "after")
-        after.charter, after.secrets = before.charter, before.secrets
+        after.config, after.secrets = before.config, before.secrets
         lookups: list[float] = []
 
         async def find() -> list[Address]:

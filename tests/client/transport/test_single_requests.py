@@ -22,7 +22,7 @@ from dynamo_ray.client.transport.channels import Channels
 from dynamo_ray.client.transport.failover import HEDGE_S
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import POLL_S
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -46,7 +46,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import client_credentials, client_token
-from dynamo_ray.wire.listener import Door, serve
+from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
@@ -56,7 +56,7 @@ from tests.support.loopback import run_for_real as run
 lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
 SECRET = b"s" * 32
-CHARTER = Charter(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
+CONFIG = ClusterConfig(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
 PUT_DONE = PutDone([b"context"])
 
 
@@ -84,8 +84,8 @@ class Coordinator:
 async def connected(is_fast: bool) -> AsyncIterator[tuple[Coordinator, AsyncClient]]:
     """Yield a fake coordinator and a client, which uses the fast path if `is_fast`."""
     one = Coordinator()
-    identity = Identity(CHARTER.cluster_id, b"c" * 8, bytes(14))
-    listener = await serve("127.0.0.1", 0, one.handle, config=Door(identity, [SECRET]))
+    identity = Identity(CONFIG.cluster_id, b"c" * 8, bytes(14))
+    listener = await serve("127.0.0.1", 0, one.handle, config=ListenerConfig(identity, [SECRET]))
     session: Session
     peer = Peer(
         ("127.0.0.1", listener.port),
@@ -94,7 +94,7 @@ async def connected(is_fast: bool) -> AsyncIterator[tuple[Coordinator, AsyncClie
         hooks=Hooks(on_down=lambda reason: session._on_down(reason)),
     )
     session = Session([], None, {"c1": peer}, opens=lambda record: peer)
-    session._learn_charter(json.dumps(CHARTER.to_dict()))
+    session._learn_config(json.dumps(CONFIG.to_dict()))
     assert await peer.wait_connected(5)
     client = AsyncClient(session)
     if not is_fast:
@@ -426,7 +426,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
 def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
-            channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+            channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             client = AsyncClient(Session([], None, {"here": channel}))
             await client.session.open(5.0)
             await client.put("key", b"first")
@@ -454,7 +454,7 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
         async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:
 
             async def here() -> EmbeddedChannel:
-                return await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+                return await embedded_channel(cluster.config, cluster.secrets, cluster.view())
 
             is_back = asyncio.Event()
 

@@ -23,9 +23,9 @@ MANY = int(Code.TOO_MANY_SIBLINGS)
 ELSE = int(Code.NO_MEMORY)
 
 
-def made(minted: Minted, doubtful: bool = False) -> MintedKeys:
+def made(minted: Minted, maybe_applied: bool = False) -> MintedKeys:
     it = MintedKeys(MINT)
-    it.on_minted(minted, 2, doubtful)
+    it.on_minted(minted, 2, maybe_applied)
     return it
 
 
@@ -37,18 +37,18 @@ def test_minted_states_go_to_other_owners_and_contexts_to_caller() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "doubtful", "told"),
+    ("code", "maybe_applied", "told"),
     [(MANY, False, MANY), (ELSE, False, ELSE), (ELSE, True, int(Code.UNKNOWN))],
 )
 def test_refused_key_fails_alone_and_is_unknown_if_maybe_applied(
-    code: int, doubtful: bool, told: int
+    code: int, maybe_applied: bool, told: int
 ) -> None:
     states: list[Any] = [STATES[0], None, STATES[2]]
     clocks: list[Any] = [CLOCKS[0], None, CLOCKS[2]]
-    it = made(Minted(states, clocks, [0, code, 0]), doubtful)
+    it = made(Minted(states, clocks, [0, code, 0]), maybe_applied)
     assert it.live == [0, 2]
     kept = [STATES[0], STATES[2]]
-    if doubtful:  # the states get a mark because another node may have minted them too
+    if maybe_applied:  # the states get a mark because another node may have minted them too
         kept = [with_mark(one, MARK) for one in kept]
         clocks = [clock_of(kept[0]), None, clock_of(kept[1])]
     assert it.merge_for(None) == Merge([b"a", b"c"], [0, 0], kept)
@@ -88,8 +88,8 @@ def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
 
 def test_key_refused_for_load_is_unknown_only_if_maybe_applied() -> None:
     busy = [0, int(Code.OVERLOADED), 0]
-    for doubtful, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
-        it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), doubtful)
+    for maybe_applied, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
+        it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), maybe_applied)
         (failure,) = it.outcome(Code.OK, 2, 2, "").failures
         assert failure.code == code
-        assert doubtful or failure.text == OVERLOADED_TEXT
+        assert maybe_applied or failure.text == OVERLOADED_TEXT

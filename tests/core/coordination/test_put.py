@@ -387,7 +387,7 @@ def test_put_that_no_silent_minter_began_ends_as_overloaded() -> None:
     put = new_put(spares=())
     put.start()
     assert put.on_suspected(A) == [Send(B, AGAIN)]
-    assert put.doubtful
+    assert put.maybe_applied
     assert put.on_refused(B, Code.OVERLOADED, AGAIN) == [Send(C, AGAIN)]
     assert put.on_suspected(C) == []
     assert put.on_refused(A, Code.EXPIRED, MINT) == []

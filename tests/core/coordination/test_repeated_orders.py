@@ -100,7 +100,12 @@ class World:
             self.lines[put, 2].append(lambda: self.mint(put, second, other, True, again))
 
     def mint(
-        self, put: Put, node: Replica, keys: MintedKeys, doubtful: bool, mint: Mint | None = None
+        self,
+        put: Put,
+        node: Replica,
+        keys: MintedKeys,
+        maybe_applied: bool,
+        mint: Mint | None = None,
     ) -> None:
         """Deliver a mint to a node and queue its answer, unless the answer is randomly lost."""
         known = node.recognised
@@ -110,13 +115,17 @@ class World:
             delta = decode(reply.message.states[0])
             put.dots |= {one.dot: delta.clock for one in delta.versions if one.put_id == put.id}
         if self.rng.random() >= self.lost:
-            self.lines[keys, node].append(lambda: self.answer(keys, node, reply.message, doubtful))
+            self.lines[keys, node].append(
+                lambda: self.answer(keys, node, reply.message, maybe_applied)
+            )
 
-    def answer(self, keys: MintedKeys, minter: Replica, minted: Minted, doubtful: bool) -> None:
+    def answer(
+        self, keys: MintedKeys, minter: Replica, minted: Minted, maybe_applied: bool
+    ) -> None:
         """Handle a mint's answer as a coordinator would, by sending copies to the owners."""
         if not hasattr(keys, "is_told"):
             keys.is_told = True
-            lacks = keys.on_minted(minted, 2, doubtful)
+            lacks = keys.on_minted(minted, 2, maybe_applied)
             to = [node for node in self.nodes if lacks or node is not minter]
         else:
             to = self.nodes if keys.on_late(minted) else []

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.exact import End, Entrust, ExactDone, Kind, Operate, Vote
+from dynamo_ray.core.messages.exact import End, ExactDone, Kind, Operate, TransferRegisters, Vote
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.world import Node, Process, World, founded
@@ -49,7 +49,7 @@ class Stage(World):
         self.held: list[tuple[Any, ...]] = []
         self.ids: list[bytes] = []
         self.members = self.nodes
-        for member in self.founded.charter.members:
+        for member in self.founded.config.members:
             self.nodes.append(Node(self, member.node, self.founded))
         self.go(10)
 
@@ -193,4 +193,4 @@ def is_accept(source: Any, target: Any, message: Any) -> bool:
 
 def is_last_page(source: Any, target: Any, message: Any) -> bool:
     """Return whether the message is the last page of votes in a slot move."""
-    return isinstance(message, Entrust) and bool(message.memory)
+    return isinstance(message, TransferRegisters) and bool(message.memory)

@@ -12,7 +12,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import Heir
 from dynamo_ray.core.exact.compaction import Compaction
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.messages.exact import CutoffSet, Inherit, Kind, Operate, SetCutoff
+from dynamo_ray.core.messages.exact import CutoffSet, Kind, Operate, RecoverRegisters, SetCutoff
 from tests.core.exact.breaks import around
 from tests.core.exact.stage import Stage, is_accept
 from tests.core.exact.world import FAULTS, World
@@ -190,7 +190,9 @@ def test_returning_owner_is_cleaned_and_the_cutoff_ends(stage) -> None:
 def test_heir_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None:
     for key in (b"m", b"n", b"o"):
         write(stage, key, Kind.PUT, bytes(6000))
-    stage.holds = lambda source, target, message: isinstance(message, Inherit) and message.after
+    stage.holds = lambda source, target, message: (
+        isinstance(message, RecoverRegisters) and message.after
+    )
     stage.lose_disk(2)
     stage.go(600)
     stage.put(0, b"missing from the first page")

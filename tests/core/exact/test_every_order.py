@@ -26,7 +26,7 @@ import pytest
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import line_of
 from dynamo_ray.core.exact.content import decode_content
-from dynamo_ray.core.exact.gc import ExactSweeper
+from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase
 from dynamo_ray.core.exact.registers import PersistVotes, Registers
@@ -35,11 +35,11 @@ from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
-    Entrust,
     Forget,
-    Inherit,
     Kind,
     Operate,
+    RecoverRegisters,
+    TransferRegisters,
     Vote,
     Voted,
 )
@@ -48,7 +48,7 @@ from tests.core.exact.breaks import BREAKS
 from tests.core.exact.world import founded
 
 FOUNDED = founded(3, 1, 1, 10_000)
-NODES = [member.node for member in FOUNDED.charter.members]
+NODES = [member.node for member in FOUNDED.config.members]
 SPARE = 3  # owns nothing at first; 0, 1 and 2 are the owners
 CLIENT = -1
 FIRST, WRITE, READ = 0, 1, 2  # the client's operations, in order
@@ -75,7 +75,7 @@ class Node:
         self.log: list[PersistVotes] = []
         self.calls: dict[int, tuple[bytes, Any]] = {}
         self.gift: VoteTransfer | None = None
-        settings = self.placement.charter.settings
+        settings = self.placement.config.settings
         self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
         self.owner.on_incarnation(b"life %d.%d" % (self.number, self.lives))
@@ -109,14 +109,14 @@ class Node:
         self.do(self.owner.on_request((CLIENT, which), request, NEVER_MS, 0))
 
     def on_question(self, to: Any, message: Any, epoch: bytes) -> None:
-        if isinstance(message, Entrust):
+        if isinstance(message, TransferRegisters):
             self.do(self.owner.on_entrust(to, message, 0, 1))
         elif epoch == self.placement.ring.epoch_of(0):
             self.do(self.owner.on_request(to, message, NEVER_MS, 0))
 
     def on_answer(self, call: int, reply: Any) -> None:
         node, request = self.calls.pop(call)
-        if isinstance(request, Entrust):
+        if isinstance(request, TransferRegisters):
             self.go_on_giving(request, reply)
         else:
             self.do(self.owner.on_peer(node, request, reply, 0))
@@ -157,7 +157,7 @@ class Node:
         self.gift = VoteTransfer(self.owner.acceptor, 0, 10_000)
         self.ask(NODES[SPARE], self.gift.next(b"token", False))
 
-    def go_on_giving(self, page: Entrust, reply: Any) -> None:
+    def go_on_giving(self, page: TransferRegisters, reply: Any) -> None:
         assert self.gift is not None
         self.gift.on_page_reply(page, reply)
         if self.gift.is_complete:
@@ -218,7 +218,7 @@ class Node:
             self.owner.registers._position = 0
 
     def waits_for(self, node: bytes, request: Any) -> bool:
-        if isinstance(request, Inherit):
+        if isinstance(request, RecoverRegisters):
             heir = self.owner._heirs._heirs.get(0)
             return heir is not None and heir.open_requests.get(node) is request
         if id(request) in self.owner._remover._batches:
@@ -228,7 +228,7 @@ class Node:
             _, (one,), (step,), _ = proposer._open_requests[id(request)]
             is_current = proposer._rounds.get(one.place) is one and one.step is step
             return is_current and request.ballots == [one.ballot]
-        return isinstance(request, Entrust)
+        return isinstance(request, TransferRegisters)
 
 
 def is_refusal(reply: Any) -> bool:
@@ -250,7 +250,7 @@ def placement_of(placement: Placement) -> Placement:
         if known.view == placement.view:
             return known
     PLACEMENTS.append(placement)
-    parts = placement.ring, placement.view.slots, placement.charter.settings
+    parts = placement.ring, placement.view.slots, placement.config.settings
     SHARED.update((id(one), one) for one in (placement, *parts))
     return placement
 
@@ -262,8 +262,8 @@ class Packer(pickle.Pickler):
     """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
 
     dispatch_table: ClassVar[Any] = {
-        ExactSweeper: lambda one: (
-            ExactSweeper,
+        GarbageCollector: lambda one: (
+            GarbageCollector,
             (one._me, one._acceptor, one._remover, one._compactor, one._ring),
         )
     }
@@ -290,7 +290,7 @@ def unpacked(given: bytes) -> Node:
     return node
 
 
-ELSEWHERE = Acceptor, Registers, ExactSweeper, Ring, Placement
+ELSEWHERE = Acceptor, Registers, GarbageCollector, Ring, Placement
 """What is compared by itself, or does not change."""
 
 
@@ -474,7 +474,7 @@ class Search:
             if what == "on_question":
                 to, message, known_owners = args
                 call = to if isinstance(message, Vote) and message.contents == [None] else None
-                epoch = known_owners if isinstance(message, Inherit) else None
+                epoch = known_owners if isinstance(message, RecoverRegisters) else None
             self.events.append(Known((target, what, *args), call, epoch))
         return self._numbers[key]
 

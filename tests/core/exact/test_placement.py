@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
@@ -27,7 +27,9 @@ def test_acceptor_votes_only_in_slots_whose_votes_it_has(
     slot: Slot, voting: set[int], without_votes: set[int]
 ) -> None:
     settings = Settings(n=1, r=1, w=1, partitions=4)
-    placement = placed(Charter(bytes(16), "c", settings, (Member(A, "a"), Member(B, "b"))), View())
+    placement = placed(
+        ClusterConfig(bytes(16), "c", settings, (Member(A, "a"), Member(B, "b"))), View()
+    )
     acceptor = Acceptor(A, Registers([{} for _ in range(4)]), 1)
     acceptor.on_placement(placement)
     acceptor.begin_founding()

@@ -37,7 +37,7 @@ from dynamo_ray.core.exact.metadata import (
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.membership import LINE, Slot, View
-from dynamo_ray.core.messages.exact import Entrust, Inherited, Vote, Voted
+from dynamo_ray.core.messages.exact import RecoveredRegisters, TransferRegisters, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply, Send
 from tests.core.exact.world import founded
 
@@ -144,7 +144,7 @@ def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
     for lines, taken in ((LINES, sealed), (with_new_line(LINES, 0, b"an heir."), b"")):
         receiver = Acceptor(b"node0003", Registers([{}]), 3)
         receiver.on_placement(founded(3, 2, 1, 100))
-        page = Entrust(0, b"token", True, [], [], PartitionMeta(lines, held).to_bytes())
+        page = TransferRegisters(0, b"token", True, [], [], PartitionMeta(lines, held).to_bytes())
         on_entrust(receiver, "giver", page, 0, 1, 3)
         assert receiver.memory(0).lines == lines
         assert receiver.memory(0).held == taken
@@ -234,7 +234,7 @@ def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
     early = [effect for effect in heirs.on_tick(0, frozenset()) if isinstance(effect, Send)]
     heirs.on_ring(known.learn(View(ends={early[-1].node: b"node0003"})).ring)
     again = [effect for effect in heirs.on_tick(100, frozenset()) if isinstance(effect, Send)]
-    page = Inherited([], [], PartitionMeta(acceptor.memory(0).lines).to_bytes(), b"", True)
+    page = RecoveredRegisters([], [], PartitionMeta(acceptor.memory(0).lines).to_bytes(), b"", True)
     for send in early:
         heirs.on_peer(send.node, send.message, page, 200)
     assert not acceptor.votes_for(0)

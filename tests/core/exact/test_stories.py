@@ -8,7 +8,15 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.exact import content, gc
-from dynamo_ray.core.messages.exact import End, Entrusted, Forget, Inherit, Inherited, Kind, Operate
+from dynamo_ray.core.messages.exact import (
+    End,
+    Forget,
+    Kind,
+    Operate,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
+)
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.breaks import BREAKS
 from tests.core.exact.stage import Stage, is_accept, is_last_page
@@ -201,7 +209,7 @@ def write_while_closed(s: Stage) -> None:
 
 @story("a register that changes after it was sent is sent again")
 def write_while_copied(s: Stage) -> None:
-    s.holds = lambda source, target, message: isinstance(message, Entrusted)
+    s.holds = lambda source, target, message: isinstance(message, RegistersTransferred)
     s.move(0, to=3, by=0)
     while not s.held:
         s.go(1)
@@ -476,7 +484,7 @@ def test_node_that_lost_its_votes_recovers_them_from_slow_owners(
     stage.put(0, b"kept")
 
     def carry(source: Any, target: Any, what: Any, *args: Any) -> None:
-        is_slow = any(isinstance(one, Inherit | Inherited) for one in args)
+        is_slow = any(isinstance(one, RecoverRegisters | RecoveredRegisters) for one in args)
         stage.schedule(800 if is_slow else 0.5, target, None, what, args)
 
     monkeypatch.setattr(stage, "carry", carry)

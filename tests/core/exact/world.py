@@ -26,17 +26,17 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import Slot, View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.exact import (
     End,
-    Entrust,
-    Entrusted,
     ExactDone,
     Kind,
     Operate,
+    RegistersTransferred,
+    TransferRegisters,
     Vote,
     Voted,
 )
@@ -60,7 +60,7 @@ def founded(n: int, spares: int, partitions: int, page_bytes: int) -> Placement:
     settings = Settings(n, 1, 1, partitions, limits=Limits(batch_bytes=4 * page_bytes))
     nodes = [(b"node%04d" % i, f"n{i}", float(i < n)) for i in range(n + spares)]
     members = tuple(Member(node, name, weight=weight) for node, name, weight in nodes)
-    return placed(Charter(b"c" * 16, "exact", settings, members), View())
+    return placed(ClusterConfig(b"c" * 16, "exact", settings, members), View())
 
 
 class Process:
@@ -79,7 +79,7 @@ class Node(Process):
     """A simulated storage node: the exact-key state machine with its log, view and slot moves."""
 
     def __init__(self, world: World, node: bytes, placement: Placement) -> None:
-        super().__init__(world, placement.charter.members[int(node[4:])].name)
+        super().__init__(world, placement.config.members[int(node[4:])].name)
         self.node = node
         self.founded = placement
         self.saved = placement  # the placement as stored on disk
@@ -99,7 +99,7 @@ class Node(Process):
         self.asked: dict[int, tuple[bytes, Any]] = {}
         self.sessions: dict[int, tuple[int, int, bytes]] = {}
         self.moves: dict[int, Move] = {}
-        settings = self.placement.charter.settings
+        settings = self.placement.config.settings
         self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
         self.is_new, self.owner.compactor.is_enabled = False, True
@@ -169,7 +169,7 @@ class Node(Process):
 
     def on_peer(self, node: bytes, request: Any, reply: Any) -> None:
         """Handle the reply to a request, which is None after a timeout."""
-        if isinstance(request, Offer | Seal | Entrust):
+        if isinstance(request, Offer | Seal | TransferRegisters):
             move = self.moves.get(request.partition)
             if move is not None:
                 move.on_reply(request, reply)
@@ -178,7 +178,7 @@ class Node(Process):
 
     def on_request(self, to: Any, message: Any, epoch: bytes, left_ms: float) -> None:
         """Handle an incoming request, or refuse it if its epoch differs (rule same-ring)."""
-        if isinstance(message, Offer | Seal | Entrust):
+        if isinstance(message, Offer | Seal | TransferRegisters):
             self.on_handover(to, message)
             return
         if epoch != self.world.epoch(self.placement, message):
@@ -272,7 +272,7 @@ class Node(Process):
             self.world.answer(self, to, Offered(token))
         elif session is None or session[2] != message.token:
             self.world.answer(self, to, NO_OFFER)
-        elif isinstance(message, Entrust):
+        elif isinstance(message, TransferRegisters):
             self.do(self.owner.on_entrust(to, message, *session[:2]))
         else:
             self.granted[partition] = session[:2]
@@ -311,10 +311,10 @@ class Move:
             return
         if isinstance(reply, Offered):
             self.token = reply.token
-            page_bytes = giver.placement.charter.settings.limits.batch_bytes // 4
+            page_bytes = giver.placement.config.settings.limits.batch_bytes // 4
             self.gift = VoteTransfer(giver.owner.acceptor, self.partition, page_bytes)
             self.ask(self.gift.next(self.token, False))
-        elif isinstance(reply, Entrusted) and self.gift is not None:
+        elif isinstance(reply, RegistersTransferred) and self.gift is not None:
             self.gift.on_page_reply(request, reply)
             if self.gift.is_complete:
                 self.ask(
@@ -503,7 +503,7 @@ class World:
         self.history: dict[bytes, list[Any]] = {key: [] for key in self.keys}
         self.nodes = list[Node]()
         self.members: list[Any] = []
-        for member in self.founded.charter.members:
+        for member in self.founded.config.members:
             self.nodes.append(Node(self, member.node, self.founded))
         self.clients = [Client(self, number) for number in range(rng.choice([1, 2, 3, 4]))]
         self.members = [*self.nodes, *self.clients]
@@ -589,7 +589,7 @@ class World:
         source.later(wait, self.hang_up, source, call)
         epoch = (
             b""
-            if isinstance(message, Offer | Seal | Entrust)
+            if isinstance(message, Offer | Seal | TransferRegisters)
             else self.epoch(source.placement, message)
         )
         to, target = (source, source.life, call), self.node(node)

@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import (
     REPLACE_AFTER_S,
@@ -41,8 +41,10 @@ class Model:
             Member(bytes([i]) * 8, f"n{i}", f"z{i % zones}", 1.0, f"m{i}")
             for i in range(1, nodes + 1)
         )
-        charter = Charter(bytes(16), "c", Settings(**{"partitions": 16} | settings), members, each)
-        self.placement = placed(charter, View())
+        config = ClusterConfig(
+            bytes(16), "c", Settings(**{"partitions": 16} | settings), members, each
+        )
+        self.placement = placed(config, View())
         self.machines = {m.machine: Machine(m.machine, m.zone, "") for m in members}
         self.draining: set[str] = set()
         self.broken: set[str] = set()  # the machines on which no node starts

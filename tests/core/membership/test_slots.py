@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import (
     COORDINATOR_ROLE,
     LINE,
@@ -25,8 +25,8 @@ FOUNDERS, LATER = "abcd", "efg"
 A, B, C, D, E, F = map(node_id, "abcdef")
 NOBODY = b""
 SETTINGS = Settings(n=3, r=2, w=2, partitions=8)
-CHARTER = Charter(bytes(16), "carts", SETTINGS, tuple(Member(node_id(x), x) for x in FOUNDERS))
-FOUNDED = placed(CHARTER, View())
+CONFIG = ClusterConfig(bytes(16), "carts", SETTINGS, tuple(Member(node_id(x), x) for x in FOUNDERS))
+FOUNDED = placed(CONFIG, View())
 RING = FOUNDED.ring
 SLOTS = len(RING.slots)
 
@@ -51,8 +51,8 @@ def slot_of(node: bytes) -> int:
 # Members.
 
 
-def test_ring_of_an_empty_view_is_the_charters_ring() -> None:
-    assert RING == CHARTER.ring() == FOUNDED.founded
+def test_ring_of_an_empty_view_is_the_configs_ring() -> None:
+    assert RING == CONFIG.ring() == FOUNDED.founded
     assert knowing(View()) is FOUNDED
 
 
@@ -151,9 +151,9 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
         one = one.learn(view)
     for view in reversed(known):
         other = other.learn(view)
-    assert one.ring == other.ring == placed(CHARTER, one.view).ring
+    assert one.ring == other.ring == placed(CONFIG, one.view).ring
     assert one.ring.epoch == other.ring.epoch
-    alive = {m.node for m in CHARTER.members} | set(one.view.nodes()) - one.view.ends.keys()
+    alive = {m.node for m in CONFIG.members} | set(one.view.nodes()) - one.view.ends.keys()
     alive -= one.view.ends.keys()
     if len(alive) >= SETTINGS.n:
         assert {member.node for member in one.ring.members} == alive

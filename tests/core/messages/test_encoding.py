@@ -15,19 +15,19 @@ from dynamo_ray.core.messages.exact import (
     Ballots,
     ClientExact,
     CutoffSet,
-    Entrust,
-    Entrusted,
     ExactDone,
     FetchedExact,
     FetchExact,
     Forget,
     Forgotten,
-    Inherit,
-    Inherited,
     Kind,
     ListBallots,
     Operate,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
     SetCutoff,
+    TransferRegisters,
     Vote,
     Voted,
 )
@@ -53,12 +53,11 @@ from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDon
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
+    CompareSubtrees,
     Confirm,
     Confirmed,
     Copied,
     Copy,
-    Descend,
-    Descended,
     Enumerate,
     Enumerated,
     Offer,
@@ -68,10 +67,11 @@ from dynamo_ray.core.messages.repair import (
     Scanned,
     Seal,
     Sealed,
+    SubtreeDigests,
 )
 from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
-from dynamo_ray.first_seen.logic.messages import Claimed, ClientClaim
+from dynamo_ray.first_seen.logic.messages import AddKeys, KeysAdded
 
 ID = b"i" * 16
 PUT = ClientPut([b"k"], [b"v"], [None], [ID], [0])
@@ -87,8 +87,8 @@ EXACT = ClientExact(
     True,
 )
 MESSAGES: list[Any] = [
-    ClientClaim(b"log:", 3, bytes(24), bytes(32)),
-    Claimed(b"\0\1"),
+    AddKeys(b"log:", 3, bytes(24), bytes(32)),
+    KeysAdded(b"\0\1"),
     ClientPoll(ID, 1, True, [b"k"], [3], [], []),
     Poll(ID, 2, False, [], [], [b"k"], [0]),
     Notices([b"k"], [3], 200, False),
@@ -108,8 +108,8 @@ MESSAGES: list[Any] = [
     Copied([b"k"], [b"s"], 200, True),
     Compare(1, ID),
     Compared(ID * 32, False),
-    Descend(1, [0, 31]),
-    Descended(ID * 64),
+    CompareSubtrees(1, [0, 31]),
+    SubtreeDigests(ID * 64),
     Enumerate(1, [7, 1023], b"after"),
     Enumerated([b"k"], [ID], [117], True),
     Offer(1, 4, 2),
@@ -129,10 +129,10 @@ MESSAGES: list[Any] = [
     FetchedExact([b"reading", None], [5, 0]),
     Vote([b"k"], [1], [b"lines"], [b"ballot"], [None], [b""], [b"known"]),
     Voted([True], [b""], [b"promised"], [b"accepted"], [b"content"], [5], [b"floor"]),
-    Inherit(1, b"lines", b"after"),
-    Inherited([b"k"], [b"register"], b"memory", b"", True),
-    Entrust(1, b"token", True, [b"k"], [None], b"memory"),
-    Entrusted(),
+    RecoverRegisters(1, b"lines", b"after"),
+    RecoveredRegisters([b"k"], [b"register"], b"memory", b"", True),
+    TransferRegisters(1, b"token", True, [b"k"], [None], b"memory"),
+    RegistersTransferred(),
     Forget([b"k"], [1], [b"ballot"]),
     Forgotten(),
     ListBallots(1, b"lines", b"cutoff", b"after"),

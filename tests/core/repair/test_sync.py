@@ -23,10 +23,10 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
-    Descend,
-    Descended,
+    CompareSubtrees,
     Enumerate,
     Enumerated,
+    SubtreeDigests,
 )
 from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
 from dynamo_ray.core.repair import sync as syncs
@@ -115,7 +115,7 @@ def test_comparison_transfers_only_the_key_that_differs() -> None:
     same = {b"%d" % i: OLD for i in range(100)}
     world = pair({**same, b"k": NEW}, {**same, b"k": OLD})
     world.tick(A)
-    assert world.kinds == ["Compare", "Descend", "Enumerate", "Fetch", "Merge"]
+    assert world.kinds == ["Compare", "CompareSubtrees", "Enumerate", "Fetch", "Merge"]
     assert world.sent[-1] == (B, Merge([b"k"], [0], [NEW]))
     assert world.held(A) == world.held(B) == {**same, b"k": NEW}
 
@@ -123,11 +123,11 @@ def test_comparison_transfers_only_the_key_that_differs() -> None:
 @pytest.mark.parametrize(
     ("a", "b", "kinds"),
     [
-        ({}, {b"k": OLD}, ["Compare", "Descend", "Enumerate", "Fetch"]),
+        ({}, {b"k": OLD}, ["Compare", "CompareSubtrees", "Enumerate", "Fetch"]),
         ({b"k": OLD}, {}, ["Compare", "Merge"]),
-        ({b"k": OLD}, {b"l": OLD}, ["Compare", "Descend", "Enumerate", "Fetch", "Merge"]),
-        ({b"k": OLD}, {b"k": NEW}, ["Compare", "Descend", "Enumerate", "Fetch"]),
-        ({b"k": OLD}, {b"k": OTHER}, ["Compare", "Descend", "Enumerate", "Fetch", "Merge"]),
+        ({b"k": OLD}, {b"l": OLD}, ["Compare", "CompareSubtrees", "Enumerate", "Fetch", "Merge"]),
+        ({b"k": OLD}, {b"k": NEW}, ["Compare", "CompareSubtrees", "Enumerate", "Fetch"]),
+        ({b"k": OLD}, {b"k": OTHER}, ["Compare", "CompareSubtrees", "Enumerate", "Fetch", "Merge"]),
     ],
     ids=["pulled", "all pushed", "both", "newer there", "siblings"],
 )
@@ -229,7 +229,7 @@ def test_repair_stays_within_its_budget_of_bytes_per_second() -> None:
     assert world.now_ms > 8_000
 
 
-@pytest.mark.parametrize("lost", [Compare, Descend, Enumerate, Fetch, Merge])
+@pytest.mark.parametrize("lost", [Compare, CompareSubtrees, Enumerate, Fetch, Merge])
 def test_comparison_with_a_lost_message_is_retried_after_a_pause(lost: type[Any]) -> None:
     world = pair({b"k": OLD}, {b"k": OTHER})
     world.lost = lost
@@ -246,7 +246,7 @@ def test_comparison_with_a_lost_message_is_retried_after_a_pause(lost: type[Any]
     "reply",
     [
         Compared(b"short", True),
-        Descended(bytes(WIDTH)),
+        SubtreeDigests(bytes(WIDTH)),
         Refused(Code.BAD_REQUEST),
         Merged(),
         Fetched([None]),
@@ -282,7 +282,7 @@ def test_malformed_page_ends_the_comparison(page: Enumerated) -> None:
     [descend] = node.on_peer(B, compare.message, Compared(b"\1" * WIDTH, True))
     assert isinstance(descend, SendToPeer)
     buckets = bytes(WIDTH * BRANCHES)
-    [enumerate_] = node.on_peer(B, descend.message, Descended(buckets))
+    [enumerate_] = node.on_peer(B, descend.message, SubtreeDigests(buckets))
     assert isinstance(enumerate_, SendToPeer)
     assert node.on_peer(B, enumerate_.message, page) == []
     assert node.sync.status()["running"] is None
@@ -326,7 +326,7 @@ def test_key_deleted_during_a_comparison_is_not_sent() -> None:
     [descend] = node.on_peer(B, compare.message, Compared(b"\1" * WIDTH, True))
     assert isinstance(descend, SendToPeer)
     buckets = bytes(WIDTH * BRANCHES)
-    [asked] = node.on_peer(B, descend.message, Descended(buckets))
+    [asked] = node.on_peer(B, descend.message, SubtreeDigests(buckets))
     assert isinstance(asked, SendToPeer) and isinstance(asked.message, Enumerate)
     del node.replica.maps[0][b"k"]
     assert node.on_peer(B, asked.message, Enumerated([], [], [], True)) == []
@@ -378,8 +378,8 @@ def asked(world: World, message: Any) -> Any:
         Compare(True, b""),
         Compare([0], b""),  # type: ignore[arg-type]
         Compare(0, "root"),  # type: ignore[arg-type]
-        Descend(0, [BRANCHES]),
-        Descend(0, list(range(BRANCHES)) * 2),
+        CompareSubtrees(0, [BRANCHES]),
+        CompareSubtrees(0, list(range(BRANCHES)) * 2),
         Enumerate(0, [1024], b""),
         Enumerate(0, 5, b""),  # type: ignore[arg-type]
         Enumerate(0, [1], "after"),  # type: ignore[arg-type]
@@ -395,7 +395,7 @@ def test_comparison_answer_waits_until_its_data_is_logged() -> None:
     node = world.nodes[B]
     [record] = node.on_request("to", Merge([b"k"], [0], [OLD]), 0, 0, 0)
     assert isinstance(record, Persist)
-    for message in (Compare(0, b""), Descend(0, [1]), Enumerate(0, [bucket_of(b"k")], b"")):
+    for message in (Compare(0, b""), CompareSubtrees(0, [1]), Enumerate(0, [bucket_of(b"k")], b"")):
         assert node.on_request("to", message, 0, 0, 0) == []
     out = [one.message for one in node.on_appended(1) if isinstance(one, SendReply)]
     assert out[0] == Merged() and len(out) == 4

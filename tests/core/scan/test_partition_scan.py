@@ -14,10 +14,10 @@ from dynamo_ray.core.scan.partition_scan import (
     EpochMismatch,
     FetchView,
     Page,
+    PartitionScan,
     RequestPage,
     Rows,
-    Sweep,
-    SweepDone,
+    ScanDone,
     merged,
     rest_of,
 )
@@ -47,9 +47,9 @@ def sweep(
     answer: Callable[[RequestPage], Page | EpochMismatch | None],
     learn: Callable[[FetchView], Placed] = lambda learn: pytest.fail("no node refused"),
     epoch: bytes = b"",
-) -> tuple[Held, SweepDone]:
+) -> tuple[Held, ScanDone]:
     """Run a sweep to completion, and return the states found and the final effect."""
-    current, found, keys = Sweep(stand_ins, owners, epoch), {}, [b""]
+    current, found, keys = PartitionScan(stand_ins, owners, epoch), {}, [b""]
     effects = current.start()
     while True:
         asks = [effect for effect in effects if isinstance(effect, RequestPage)]
@@ -57,7 +57,7 @@ def sweep(
             if isinstance(effect, Rows):
                 keys += effect.keys
                 found |= dict(zip(effect.keys, effect.states, strict=True))
-            elif isinstance(effect, SweepDone):
+            elif isinstance(effect, ScanDone):
                 assert all(a < b for a, b in pairwise(keys)) and not asks
                 return found, effect
         if isinstance(effects[-1], FetchView):
@@ -80,7 +80,7 @@ def test_sweep_returns_each_key_once_with_its_merged_state() -> None:
         b"k3": merge(state(3), state(1)),
         b"k4": state(2),
     }
-    assert swept == SweepDone(frozenset())
+    assert swept == ScanDone(frozenset())
 
 
 def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
@@ -96,23 +96,23 @@ def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
 
     found, swept = sweep([b"s"], [b"a", b"b", b"c"], answer)
     assert found == nodes[b"c"]
-    assert swept == SweepDone(frozenset({b"a", b"b", b"c"}))
+    assert swept == ScanDone(frozenset({b"a", b"b", b"c"}))
     assert sum(ask.node == b"a" for ask in asked) == 1, "an unresponsive node is asked only once"
 
 
 def test_node_with_any_incomplete_page_is_reported_missing() -> None:
     held = {b"%d" % i: state(1) for i in range(5)}
     _, swept = sweep([], [b"a"], lambda ask: page(held, ask.after, 2, complete=bool(ask.after)))
-    assert swept == SweepDone(frozenset({b"a"}))
+    assert swept == ScanDone(frozenset({b"a"}))
 
 
 @pytest.mark.parametrize("stand_ins", [[], [b"s"]])
 def test_sweep_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) -> None:
     assert sweep(stand_ins, [b"a"], lambda ask: None) == (
         {},
-        SweepDone(frozenset({b"a", *stand_ins})),
+        ScanDone(frozenset({b"a", *stand_ins})),
     )
-    assert sweep([], [], lambda ask: None) == ({}, SweepDone(frozenset()))
+    assert sweep([], [], lambda ask: None) == ({}, ScanDone(frozenset()))
 
 
 KEYS = st.binary(min_size=1, max_size=2)

@@ -17,7 +17,7 @@ from dynamo_ray.crdt.logic.combining import Combination
 from dynamo_ray.crdt.logic.value import addition
 from dynamo_ray.crdt.sim.clients import RecordingClient
 from dynamo_ray.errors import OperationTimeoutError
-from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 
@@ -36,7 +36,7 @@ HOT = Plan(
     suspect_s=0.3,
     faults=frozenset({"point"}),
     fault_count=0,
-    weather=Weather(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
+    weather=LinkQuality(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
 )
 NO_FOLDS = replace(HOT, small_bytes=0)
 UNNAMED = Dot(b"unnamed", 0)

@@ -17,7 +17,7 @@ from dynamo_ray.redis.logic.jobs import Job, run_steps
 from dynamo_ray.redis.logic.scheduler import Scheduler
 from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.network import Weather
+from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 
@@ -41,7 +41,7 @@ SLOW = replace(
     operations=20,
     think_us=10 * MS,
     sync_us=200,
-    weather=Weather(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
+    weather=LinkQuality(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
 )
 # The owners' answers do not reach the coordinators, so writes take effect unconfirmed.
 ANSWERS_ARE_HELD = tuple(

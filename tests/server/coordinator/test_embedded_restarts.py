@@ -47,7 +47,7 @@ async def start_at_new_ports(cluster, before):
 
 
 async def channel_with(cluster, view):
-    return await embedded_channel(cluster.charter, cluster.secrets, view)
+    return await embedded_channel(cluster.config, cluster.secrets, view)
 
 
 @pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])

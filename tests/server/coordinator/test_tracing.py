@@ -125,7 +125,7 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
             exact = [node.node.exact for node in cluster.nodes.values()]
             await until(lambda: not any(one._proposer._unreachable for one in exact))
             traces = list[Trace]()
-            channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
+            channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             async with AsyncClient(Session([], None, {"here": channel})) as client:
                 traced = client.with_options(trace=traces.append)
                 await traced.exact.put("k", b"v")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.server.node.server import open_node
 from dynamo_ray.storage.checksummed import read_sealed, write_sealed
 from dynamo_ray.storage.disk import RealDisk
@@ -24,10 +24,10 @@ from tests.support.loopback import HOST, Loopback, run, run_for_real, until
 
 
 async def refused(cluster: Loopback, name: str, kind: type[StorageError], match: str) -> None:
-    member = cluster.charter.member(name)
+    member = cluster.config.member(name)
     with pytest.raises(kind, match=match):
         await open_node(
-            cluster.charter,
+            cluster.config,
             cluster.secrets,
             member,
             str(cluster.folder / name),
@@ -47,10 +47,10 @@ def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
             await cluster.kill_node("n1")
             await cluster.kill_node("n2")
 
-            own = cluster.charter
-            cluster.charter = Charter(os.urandom(16), own.name, own.settings, own.members)
+            own = cluster.config
+            cluster.config = ClusterConfig(os.urandom(16), own.name, own.settings, own.members)
             await refused(cluster, "n1", ForeignDirectoryError, "belongs to cluster")
-            cluster.charter = own
+            cluster.config = own
 
             (tmp_path / "n1").rename(tmp_path / "aside")
             (tmp_path / "n2").rename(tmp_path / "n1")

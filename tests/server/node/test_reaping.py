@@ -92,7 +92,7 @@ def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) ->
 
             await until(is_purged, 10)
             await asyncio.sleep(
-                2 * (TIMES.message_s + 0.2)
+                2 * (TIMES.max_message_lifetime_s + 0.2)
             )  # twice the time that reaping takes when all nodes are up
             assert all(held(cluster, key) for key in KEYS)
             await cluster.start_node("n5", first_start=False)

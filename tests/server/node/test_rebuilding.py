@@ -27,7 +27,7 @@ def test_nodes_are_compared_and_count_again_after_a_power_loss(tmp_path: Path, m
             await client.put_many(dict.fromkeys(keys, b"v"))
             await crash_all(cluster)
             monkeypatch.setattr(disks, "boot_id", lambda: "another boot")
-            for member in cluster.charter.members:
+            for member in cluster.config.members:
                 await cluster.start_node(member.name)
             assert all(server.node.replica.doubted for server in cluster.nodes.values())
             await cluster.settled()

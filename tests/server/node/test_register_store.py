@@ -16,7 +16,7 @@ from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.core.exact.ballots import initial_lines
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_held
 from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -90,15 +90,15 @@ class Home:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.member = Member(b"N" * 8, "n1")
-        self.charter = Charter(b"C" * 16, "ledgers", Settings(partitions=Q), (self.member,))
+        self.config = ClusterConfig(b"C" * 16, "ledgers", Settings(partitions=Q), (self.member,))
         self.position = self.synced = 0
         self.failures: list[bool] = []
 
     def start(self, first_start: bool = True) -> RegisterStore:
         """Open the register store as a node does, after its main storage has been opened."""
-        args = self.charter, self.member, str(self.folder), first_start, RecoveryProgress("n1")
+        args = self.config, self.member, str(self.folder), first_start, RecoveryProgress("n1")
         open_storage(*args).abandon()
-        store = open_registers(str(self.folder), self.charter, self.member)
+        store = open_registers(str(self.folder), self.config, self.member)
         store.on_synced = self.on_synced
         store.on_failed = self.failures.append
         return store
@@ -288,7 +288,7 @@ def test_register_store_on_a_full_disk_writes_once_there_is_space(
         await home.all_synced()
         store.abandon()
         disk.is_full = True
-        store = open_registers(str(home.folder), home.charter, home.member)
+        store = open_registers(str(home.folder), home.config, home.member)
         store.on_synced, store.on_failed = home.on_synced, home.failures.append
         assert store.maps[3] == {b"key": b"\0before"} and not store.doubted
         home.put(store, key=b"\0lost")
@@ -312,7 +312,7 @@ def test_register_store_opens_without_disk_space_for_its_folder(
         await home.start().close()
         _remove_folder(home)
         disk.is_full = True
-        store = open_registers(str(home.folder), home.charter, home.member)
+        store = open_registers(str(home.folder), home.config, home.member)
         store.on_synced, store.on_failed = home.on_synced, home.failures.append
         assert store.is_new and store.status()["keys"] == 0
         home.put(store, key=b"\0")
@@ -448,7 +448,7 @@ def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
         await store.close()
         (home.folder / "VOTED").unlink()  # as if the disk had filled up between the two copies
         disk.is_full = True
-        store = open_registers(str(home.folder), home.charter, home.member)
+        store = open_registers(str(home.folder), home.config, home.member)
         store.on_synced, store.on_failed = home.on_synced, home.failures.append
         home.put(store, key=b"\0lost")
         await until(lambda: home.failures == [True])
@@ -469,10 +469,10 @@ def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_pat
     founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
 
     async def story() -> None:
-        for member in founded.charter.members:
-            home.folder, home.charter, home.member = (
+        for member in founded.config.members:
+            home.folder, home.config, home.member = (
                 founded.folder / member.name,
-                founded.charter,
+                founded.config,
                 member,
             )
             store = home.start(first_start=False)

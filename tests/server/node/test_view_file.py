@@ -8,7 +8,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -17,7 +17,7 @@ from dynamo_ray.server.node.storage import NodeStorage, open_storage
 from dynamo_ray.storage.checksummed import seal_bytes
 
 MEMBER = Member(b"N" * 8, "n1")
-CHARTER = Charter(b"C" * 16, "carts", Settings(n=1, r=1, w=1, partitions=8), (MEMBER,))
+CONFIG = ClusterConfig(b"C" * 16, "carts", Settings(n=1, r=1, w=1, partitions=8), (MEMBER,))
 VIEW = View().with_records(
     [MemberRecord(b"i" * 14, 0, b"N" * 8, NODE_ROLE, "n1", "127.0.0.1", 7400)]
 )
@@ -25,7 +25,7 @@ VIEW = View().with_records(
 
 @pytest.fixture
 def storage(tmp_path: Path) -> NodeStorage:
-    storage = open_storage(CHARTER, MEMBER, str(tmp_path), True, RecoveryProgress("n1"))
+    storage = open_storage(CONFIG, MEMBER, str(tmp_path), True, RecoveryProgress("n1"))
     storage.persist_view(VIEW)
     return storage
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from dynamo_ray.sim.virtual.computers import Computer, FolderHandle
-from dynamo_ray.sim.virtual.network import Network, Weather
+from dynamo_ray.sim.virtual.network import LinkQuality, Network
 from dynamo_ray.sim.virtual.world import Process, World
 
-STEADY = Weather(delay_us=1000, tail_us=0, kept_by_cut=1.0, split_share=0.0)
+STEADY = LinkQuality(delay_us=1000, tail_us=0, kept_by_cut=1.0, split_share=0.0)
 
 
 class Receiver(asyncio.Protocol):
@@ -120,7 +120,7 @@ def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> No
 
 
 def test_a_cut_may_break_the_connection(pair: Pair) -> None:
-    pair.network.weather = Weather(kept_by_cut=0.0)
+    pair.network.weather = LinkQuality(kept_by_cut=0.0)
     pair.network.cut("one", "other")
     pair.stream.write(b"lost")
     pair.network.heal("one", "other")

@@ -29,7 +29,7 @@ def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> 
         worker = connected(cluster, "client1", is_embedded=True)
         client = worker.client
         world.call(worker.process, client.put("any", b"value"))
-        ring = cluster.charter.ring()
+        ring = cluster.config.ring()
         lost = {*ring.owners(0)[:2]}
         first, second = (node for node in cluster.nodes if node.id in lost)
         keys = [b"k%d" % i for i in range(20_000)]

@@ -55,7 +55,7 @@ def follow_under_load(run: FollowingRun) -> None:
     """Check that every key gets its copies while machines are away, then run the checkers."""
     run.work()
     assert run.cluster.run(30, run.has_followed), run.ray.journal
-    assert not any(crowding(placed(run.cluster.charter, run.cluster.view()).ring))
+    assert not any(crowding(placed(run.cluster.config, run.cluster.view()).ring))
     written = {one.key for one in run.history.writes if one.outcome == "ok"}
     assert written
     for key in written:
@@ -265,7 +265,7 @@ def reboot_after_a_long_crash(run: FollowingRun) -> None:
 def owners_off(*slots: int) -> Callable[[FollowingRun], None]:
     def act(run: FollowingRun) -> None:
         for slot in slots:
-            owner = run.cluster.directory[run.cluster.charter.ring().slots[slot]]
+            owner = run.cluster.directory[run.cluster.config.ring().slots[slot]]
             run.ray.power_off(owner.member.machine)
 
     return act
@@ -324,7 +324,7 @@ def test_writes_on_two_machines_that_are_cut_off_survive_only_with_the_guard(
     if is_removed:
         monkeypatch.setattr(checks, "only_copy", lambda *_: "")
     with started(nodes=9, partitions=3, strict_share=0.0, operations=40, exact_clients=0) as run:
-        ring, first = run.cluster.charter.ring(), run.cluster.node("n1").id
+        ring, first = run.cluster.config.ring(), run.cluster.node("n1").id
         sharing = next(ring.owners(one) for one in range(3) if first in ring.owners(one))
         other = next(one.machine for one in ring.members[::-1] if one.node not in sharing)
         run.ray.split(["m1", other])

@@ -26,7 +26,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster import lifecycle as clusters
-from dynamo_ray.cluster.connecting import Way, credentials_of, open_async
+from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.kinds import COPY
@@ -61,8 +61,8 @@ class Hurt:
         self.addresses: list[str] = reply["addresses"]
         self.token: str = reply["token"]
         founded = read_stored(folder)
-        self.charter, self.secrets = founded.charter, founded.secrets
-        self._ring = self.charter.ring()
+        self.config, self.secrets = founded.config, founded.secrets
+        self._ring = self.config.ring()
 
     def status(self) -> Status:
         return clusters.status(self.addresses, self.token)
@@ -133,13 +133,13 @@ class Hurt:
         """Connect a client by address and client token."""
         settled = tuple(sorted(defaults.items()))
         return await open_async(
-            Way(address=",".join(self.addresses), token=self.token, defaults=settled)
+            ConnectArguments(address=",".join(self.addresses), token=self.token, defaults=settled)
         )
 
     async def client_by_itself(self) -> AsyncClient:
         """Connect a client with an embedded coordinator, as `coordination="client"` does."""
         asking = await self.client()
-        channel = await embedded_channel(self.charter, self.secrets, asking.session.view)
+        channel = await embedded_channel(self.config, self.secrets, asking.session.view)
         await asking.close(0)
         session = Session([], None, {"here": channel})
         await session.open(5.0)
@@ -168,7 +168,7 @@ class Hurt:
             connection = await connect(record.host, record.port, credentials_of(self.token))
             try:
                 for partition in {
-                    partition_of(key, self.charter.settings.partitions) for key in keys
+                    partition_of(key, self.config.settings.partitions) for key in keys
                 }:
                     after, is_last = b"", False
                     while not is_last:

@@ -246,7 +246,7 @@ async def settle(hurt: Hurt, history: History) -> int:
                 await take_finals(hurt, history)
                 if all(_are_equal(hurt, key, history) for key in keys):
                     return now
-                await client.get_many(keys, r=hurt.charter.settings.n)
+                await client.get_many(keys, r=hurt.config.settings.n)
             await asyncio.sleep(0.1)
     finally:
         await client.close()

@@ -16,7 +16,7 @@ import pytest
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.core.membership.levels import LATEST, Levels
 from dynamo_ray.core.membership.plan import rebalance_moves
-from dynamo_ray.core.messages.exact import Entrust
+from dynamo_ray.core.messages.exact import TransferRegisters
 from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.settings import Settings
@@ -49,7 +49,7 @@ def old_cluster(folder: Path) -> Loopback:
     shutil.copytree(STORED, folder)
     founded = create_or_read(folder, "old", StartArguments({}, None, (), ()))
     cluster = Loopback(folder, nodes=3)
-    cluster.charter, cluster.secrets = founded.charter, founded.secrets
+    cluster.config, cluster.secrets = founded.config, founded.secrets
     return cluster
 
 
@@ -190,7 +190,7 @@ def test_slot_is_not_transferred_before_the_receiver_can_vote(
     answer = Node._on_exact
 
     def counting(node: Node, to: Any, message: Any, *more: Any) -> list[Any]:
-        if node.exact is None and isinstance(message, Entrust):
+        if node.exact is None and isinstance(message, TransferRegisters):
             asked[message.partition] += 1
         return answer(node, to, message, *more)
 

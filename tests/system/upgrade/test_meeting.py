@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.core.membership.cluster_config import charter_from
+from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
@@ -90,9 +90,9 @@ async def joined(address: str, secret: bytes, folder: Path) -> NodeServer:
     """Join a node of this release to the cluster, and wait until it owns its share of the slots."""
     host, _, port = address.partition(":")
     member = await connect(host, int(port), peer_credentials(secret))
-    _, (rows, charter) = await member.request(VIEW, ())
+    _, (rows, config) = await member.request(VIEW, ())
     member.close()
-    place = charter_from(json.loads(charter)), [secret], Member(b"a new id", "n4"), str(folder)
+    place = config_from(json.loads(config)), [secret], Member(b"a new id", "n4"), str(folder)
     node = await open_node(*place, HOST, view_from(rows), first_start=False)
     moves = rebalance_moves(node.placement)
     node.learn(node.placement.with_transfer_requests(moves.items(), bytes(8)))

@@ -19,7 +19,7 @@ ALL = ["n1", "n2", "n3", "c1", "c2"]
 
 
 def start(folder, **settings):
-    return create_or_read(folder, "carts", StartArguments(settings, 3, (), ())).charter
+    return create_or_read(folder, "carts", StartArguments(settings, 3, (), ())).config
 
 
 class Configured(FakeCluster):
@@ -29,19 +29,19 @@ class Configured(FakeCluster):
         super().__init__("c1", "c2")
         self.folder = folder
         self.found = {n: replace(one, runs=VERSION, level=LATEST) for n, one in self.found.items()}
-        self.charters = dict.fromkeys(ALL, start(folder))
+        self.configs = dict.fromkeys(ALL, start(folder))
         monkeypatch.setattr(rolling_restart, "folder_of", lambda _: folder)
         monkeypatch.setattr(placement, "do_on_each", lambda *_: [])
         monkeypatch.setattr(upgrading, "SETTLE_S", 0.0)
         install_fake(monkeypatch, self)
 
     def observe(self, cluster):
-        newest = max(self.charters.values(), key=lambda one: one.revision)
-        return replace(super().observe(cluster), charters=dict(self.charters)).aiming_at(newest)
+        newest = max(self.configs.values(), key=lambda one: one.revision)
+        return replace(super().observe(cluster), configs=dict(self.configs)).aiming_at(newest)
 
     def restart(self, seen, member, encrypt):
-        assert read_stored(self.folder).charter == seen.place.charter, "it must be saved first"
-        self.charters[member.name] = seen.place.charter
+        assert read_stored(self.folder).config == seen.place.config, "it must be saved first"
+        self.configs[member.name] = seen.place.config
         super().restart(seen, member, encrypt)
 
 
@@ -72,18 +72,18 @@ def test_interrupted_change_is_shown_and_resumed(fake):
 def test_another_change_includes_the_interrupted_one(fake):
     interrupt(fake, r=3)
     assert change(times={"timeout_s": 30}).rounds == 2 and fake.done == 2 * ALL
-    (charter,) = {*fake.charters.values()}
-    assert (charter.settings.r, charter.settings.times.timeout_s) == (3, 30)
+    (config,) = {*fake.configs.values()}
+    assert (config.settings.r, config.settings.times.timeout_s) == (3, 30)
 
 
 @pytest.mark.parametrize(("state", "error"), [("down", UnavailableError), ("up", BadRequestError)])
 def test_member_with_unknown_settings_prevents_a_change(fake, state, error):
-    del fake.charters["n3"]
+    del fake.configs["n3"]
     fake.found["n3"] = replace(fake.found["n3"], state=state)
     fake.found["n1"] = replace(fake.found["n1"], state="ending")  # restarts without a health check
     with pytest.raises(error, match="n3"):
         change(r=3)
-    assert not fake.done and not read_stored(fake.folder).charter.revision
+    assert not fake.done and not read_stored(fake.folder).config.revision
 
 
 def test_change_that_cannot_be_saved_is_refused(fake):
@@ -104,10 +104,10 @@ def test_later_starts_keep_a_change_and_refuse_to_weaken_it(fake):
     for old in ({"durability": "written"}, {"limits": {"key_bytes": 1024}}, {"w": 3}):
         with pytest.raises(SettingsError):
             start(fake.folder, **old)
-    assert start(fake.folder) == fake.charters["n1"]
-    charter = start(fake.folder, r=3)
-    assert (charter.settings.r, charter.revision) == (3, 2)
-    assert read_stored(fake.folder).charter == charter
+    assert start(fake.folder) == fake.configs["n1"]
+    config = start(fake.folder, r=3)
+    assert (config.settings.r, config.revision) == (3, 2)
+    assert read_stored(fake.folder).config == config
 
 
 @pytest.mark.parametrize(("names", "order"), [(None, ALL), (["c2", "n3"], ["n3", "c2"]), ([], [])])

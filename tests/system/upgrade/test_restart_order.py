@@ -13,7 +13,7 @@ from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import upgrading
-from dynamo_ray.core.membership.cluster_config import Charter
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
@@ -53,7 +53,9 @@ class FakeCluster:
         self.substitute = ""
         self.ignores = False
         """Whether restarted members keep their old encryption setting."""
-        self.place = ClusterInfo(Charter(bytes(16), "carts", Settings(), MEMBERS), VIEW, [b"s"])
+        self.place = ClusterInfo(
+            ClusterConfig(bytes(16), "carts", Settings(), MEMBERS), VIEW, [b"s"]
+        )
 
     def observe(self, cluster: str) -> ObservedCluster:
         hints = {"n1": self.hints.pop()} if self.hints else {}
