@@ -47,16 +47,14 @@ def operations(client: type) -> dict[str, inspect.Signature]:
     return {
         name: inspect.signature(member)
         for name, member in vars(client).items()
-        if inspect.isfunction(member) and not name.startswith("_")
+        if inspect.isfunction(member) and not member.__name__.startswith("_")
     }
 
 
 def test_sync_and_async_clients_have_same_signatures() -> None:
     """Client and AsyncClient have the same methods, parameters and defaults."""
     theirs, ours = operations(AsyncClient), operations(Client)
-    # Methods that only the synchronous client calls.
-    inner = {"begin_update", "write_back", "share", "more_keys", "more_rows"}
-    assert theirs.keys() - inner == ours.keys()
+    assert theirs.keys() == ours.keys()
     for name, signature in ours.items():
         expected = theirs[name].parameters
         assert list(signature.parameters) == list(expected), name
@@ -65,7 +63,16 @@ def test_sync_and_async_clients_have_same_signatures() -> None:
             assert parameter.kind == expected[one].kind, f"{name}({one})"
     awaited = {n for n in theirs if inspect.iscoroutinefunction(getattr(AsyncClient, n))}
     shared_values = {"shared_set", "shared_dict", "shared_flag"}
-    assert awaited == theirs.keys() - {"with_options", "share", "keys", "scan"} - shared_values
+    assert awaited == theirs.keys() - {"with_options", "keys", "scan"} - shared_values
+
+
+def test_internal_methods_keep_their_old_names_but_are_not_listed() -> None:
+    steps = {"begin_update", "write_back", "more_keys", "more_rows"}
+    old = {Client: {"ask"}, AsyncClient: {"ask", "share", *steps}, dynamo_ray.AsyncExactKeys: steps}
+    for kind, names in old.items():
+        client = kind.__new__(kind)
+        assert "get" in dir(client) and names.isdisjoint(dir(client))
+        assert all(getattr(client, name) == getattr(client, f"_{name}") for name in names)
 
 
 def test_connect_and_connect_async_have_same_parameters() -> None:

@@ -213,7 +213,7 @@ class DemoScript:
         """Put milk and eggs into a shared set, on all its owners, one of which is `owner`."""
         for number in range(FIRST_CART, FIRST_CART + CART_CHOICES):
             self._cart_key = f"cart:{number}"
-            [place] = await client.ask(WHERE, [self._cart_key.encode()])
+            [place] = await client._ask(WHERE, [self._cart_key.encode()])
             if owner in place["owners"]:
                 break
         cart = self._cart(client, w=client.session.settings.n)

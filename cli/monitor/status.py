@@ -335,7 +335,7 @@ async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = J
             session, credentials = connection.client.session, connection.credentials
             _show_votes(key, *await votes_on(session, credentials, key_bytes(key)), as_json)
             return
-        [place] = await connection.client.ask(WHERE, [key_bytes(key)])
+        [place] = await connection.client._ask(WHERE, [key_bytes(key)])
     if as_json:
         named = render.named("key", key_bytes(key))
         render.show_json({"schema": "dynamo_ray.where/1", **named, **place})

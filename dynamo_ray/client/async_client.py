@@ -29,6 +29,7 @@ from dynamo_ray.client.arguments import (
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
+from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
     CopyOptions,
@@ -75,6 +76,7 @@ UPDATE_TRIES = 5
 UPDATE_PAUSE_S = 0.1
 
 
+@with_old_names("ask", "begin_update", "more_keys", "more_rows", "share", "write_back")
 class AsyncClient(Generic[V]):
     """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
 
@@ -102,7 +104,7 @@ class AsyncClient(Generic[V]):
         timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
         self._get_options = self._put_options = BatchOptions(timeout_s)
 
-    def share(self) -> AsyncClient[V]:
+    def _share(self) -> AsyncClient[V]:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
         self._shared = share_session(self._shared)
         return self
@@ -249,12 +251,12 @@ class AsyncClient(Generic[V]):
         errors of `get` and `put`.
         """
         budget = TimeBudget(timeout_s)
-        turn, found = await self.begin_update(key, change, ttl_s, budget)
+        turn, found = await self._begin_update(key, change, ttl_s, budget)
         with turn:
             changed = self._coding.changed(key, found, change, resolver)
-            return await self.write_back(key, changed, found, budget, ttl_s)
+            return await self._write_back(key, changed, found, budget, ttl_s)
 
-    async def begin_update(
+    async def _begin_update(
         self, key: Key, change: Any, ttl_s: float | None, timeout_s: float | TimeBudget | None
     ) -> tuple[UpdateLock, Found]:
         """Do the first half of an `update`: lock the key within this process, and read it.
@@ -275,7 +277,7 @@ class AsyncClient(Generic[V]):
             turn.end()
             raise
 
-    async def write_back(
+    async def _write_back(
         self,
         key: Key,
         changed: Any,
@@ -438,23 +440,23 @@ class AsyncClient(Generic[V]):
     def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
         self._options(self._get_options)
         if values:
-            return AsyncRange(position, self.more_rows, self._coding.decode_row)
-        return AsyncRange(position, self.more_keys)
+            return AsyncRange(position, self._more_rows, self._coding.decode_row)
+        return AsyncRange(position, self._more_keys)
 
-    async def more_keys(self, position: ScanCursor) -> list[bytes]:
+    async def _more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         options = self._options(self._get_options, "r", position.r, None, position.timeout_s)
         with self._in_flight:
             timeout_s = self._shared.traffic.current_s(options.timeout_s)
             return await position.keys(self.session, options.request.quorum, timeout_s, False)
 
-    async def more_rows(self, position: ScanCursor) -> list[tuple[bytes, Found]]:
+    async def _more_rows(self, position: ScanCursor) -> list[tuple[bytes, Found]]:
         """Fetch the next (key, Found) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, Found]:
             return await self._raw.get_many(keys, r=position.r, timeout_s=position.timeout_s)
 
-        return await position.rows(lambda: self.more_keys(position), get)
+        return await position.rows(lambda: self._more_keys(position), get)
 
     def shared_set(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedSet:
         """Return the set in `key`, whose concurrent changes merge. This sends no request.
@@ -533,7 +535,7 @@ class AsyncClient(Generic[V]):
 
         return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 
-    async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
+    async def _ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""
         timeout_s = self._shared.traffic.current_s(self._options(self._get_options).timeout_s)
         answer = await self.session.request(kind, fields, timeout_s)

@@ -153,7 +153,7 @@ async def connect_async(
     """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
     way = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
-    return (await open_async(way)).share().with_options(codec=chosen)
+    return (await open_async(way))._share().with_options(codec=chosen)
 
 
 def client_of(way: ConnectArguments, lazily: bool = False) -> Client:

@@ -407,7 +407,7 @@ class _Change:
     async def _replace(self, found: Found, whole: Value) -> Dot | None:
         client, payload = self._client, encode(whole)
         with _explaining_size():
-            written = await client.write_back(self._key, payload, found, self._budget, self._ttl_s)
+            written = await client._write_back(self._key, payload, found, self._budget, self._ttl_s)
         return reserved_dot(_clock_of(written.context), _clock_of(found.context))
 
 

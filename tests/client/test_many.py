@@ -247,7 +247,7 @@ def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refuse
             client = AsyncClient(Told(lambda _, left=left: left.pop(0)))  # type: ignore[arg-type]
             quick = TimeBudget(None)
             quick.step = lambda: nullcontext(0.01)  # too short for an automatic retry
-            writing = client.write_back(b"k", b"v", Found(None, b"seal", False), quick)
+            writing = client._write_back(b"k", b"v", Found(None, b"seal", False), quick)
             if error is None:
                 assert (await writing).context == b"c"
                 continue

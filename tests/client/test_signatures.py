@@ -21,7 +21,7 @@ METHODS = [
     pytest.param(sync, name, id=f"{sync.__name__}.{name}")
     for sync in PAIRS
     for name, member in vars(sync).items()
-    if isinstance(member, FunctionType) and not name.startswith("_")
+    if isinstance(member, FunctionType) and not member.__name__.startswith("_")
 ]
 
 

@@ -71,7 +71,7 @@ class SteppedClient:
         clock = context[CLOCK_AT:] or version.EMPTY_CLOCK
         return await _send(Put(next(self._ids).to_bytes(16), payload, clock, is_fold))
 
-    async def write_back(self, key, payload, found, *_):
+    async def _write_back(self, key, payload, found, *_):
         return await self.put(key, payload, found.context, is_fold=True)
 
     async def _lock(self, key, budget):

@@ -172,7 +172,7 @@ async def test_unknown_outcome_of_a_batch_reaches_every_caller(cluster, client, 
 
     cart = client.shared_set("cart")
     await cart.update(range(3))
-    monkeypatch.setattr(AsyncClient, "write_back", time_out)
+    monkeypatch.setattr(AsyncClient, "_write_back", time_out)
     errors = await outcomes(*map(cart.discard, range(3)))
     assert [error.maybe_applied for error in errors] == [True] * 3
     assert len(set(map(id, errors))) == 3

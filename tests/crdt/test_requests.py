@@ -101,18 +101,18 @@ async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster,
 
 def slow_folds(monkeypatch, seconds):
     """Delay the put of each fold. Return the list of how many were under way as each one began."""
-    write_back, running, counts = AsyncClient.write_back, [], []
+    _write_back, running, counts = AsyncClient._write_back, [], []
 
     async def delayed(*arguments):
         running.append(None)
         counts.append(len(running))
         try:
             await asyncio.sleep(seconds)
-            return await write_back(*arguments)
+            return await _write_back(*arguments)
         finally:
             running.pop()
 
-    monkeypatch.setattr(AsyncClient, "write_back", delayed)
+    monkeypatch.setattr(AsyncClient, "_write_back", delayed)
     return counts
 
 
@@ -371,7 +371,7 @@ async def test_addition_whose_fold_may_be_applied_is_not_reported_as_failed(
         raise OperationTimeoutError(2, 1, True)
 
     monkeypatch.setattr(policy, "FOLD_PERIOD", 1)
-    monkeypatch.setattr(AsyncClient, "write_back", time_out)
+    monkeypatch.setattr(AsyncClient, "_write_back", time_out)
     with pytest.raises(OperationTimeoutError, match="may have been applied"):
         await client.shared_set("set").add("a")
 

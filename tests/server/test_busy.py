@@ -114,7 +114,7 @@ def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path
 def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
-            busy, light = [(await cluster.connect()).share() for _ in range(2)]
+            busy, light = [(await cluster.connect())._share() for _ in range(2)]
             assert busy._shared is light._shared
             puts = [asyncio.ensure_future(busy.put(f"{i}", bytes(10_000))) for i in range(4000)]
             await asyncio.sleep(0)

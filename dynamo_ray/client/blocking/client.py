@@ -33,6 +33,7 @@ from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.blocking.exact import ExactKeys
 from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.coding import BYTES, coding_of
+from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
     CopyOptions,
@@ -100,7 +101,7 @@ class _InnerClient:
 
     async def _open(self) -> AsyncClient:
         try:
-            self.client = (await self._opener()).share()
+            self.client = (await self._opener())._share()
             self.direct = self.client._direct_calls(self.background, self)
             return self.client
         finally:
@@ -145,6 +146,7 @@ class _Shared:
         weakref.finalize(self, _abandon, self.held).atexit = False
 
 
+@with_old_names("ask")
 class Client(BlockingMethods, Generic[V]):
     """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
@@ -230,12 +232,12 @@ class Client(BlockingMethods, Generic[V]):
         budget = TimeBudget(timeout_s)
         with SyncUpdateLock() as turn:
             found: Found = self._run_here(
-                lambda client: turn.begin(client.begin_update, key, change, ttl_s, budget),
+                lambda client: turn.begin(client._begin_update, key, change, ttl_s, budget),
                 timeout_s,
             )
             changed = self._coding.changed(key, found, change, resolver)
             written: Written = self._run_here(
-                lambda client: client.write_back(key, changed, found, budget, ttl_s)
+                lambda client: client._write_back(key, changed, found, budget, ttl_s)
             )
             return written
 
@@ -294,9 +296,9 @@ class Client(BlockingMethods, Generic[V]):
     def staleness(self, for_s: float = 5.0) -> Any:
         return self._call("staleness", for_s)
 
-    @wraps_async(AsyncClient.ask)
-    def ask(self, kind: int, fields: Sequence[Any]) -> Any:
-        return self._call("ask", kind, fields)
+    @wraps_async(AsyncClient._ask)
+    def _ask(self, kind: int, fields: Sequence[Any]) -> Any:
+        return self._call("_ask", kind, fields)
 
     @documented_like(AsyncClient.shared_set)
     def shared_set(self, key: Key, *, ttl_s: float | None = None) -> SharedSet:

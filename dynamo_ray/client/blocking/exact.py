@@ -103,13 +103,13 @@ class ExactKeys(BlockingMethods, Generic[V]):
         budget = TimeBudget(timeout_s)
         with SyncUpdateLock() as turn:
             found: ExactFound = self._run(
-                lambda exact: turn.begin(exact.begin_update, key, change, ttl_s, budget),
+                lambda exact: turn.begin(exact._begin_update, key, change, ttl_s, budget),
                 timeout_s,
             )
             tries = 0
             while True:
                 changed = self._coding.changed(key, found, change)
-                outcome = self._call("write_back", key, changed, found, tries, ttl_s, budget)
+                outcome = self._call("_write_back", key, changed, found, tries, ttl_s, budget)
                 if isinstance(outcome, ExactWritten):
                     return outcome
                 found, tries = outcome, tries + 1

@@ -67,7 +67,7 @@ class BlockingMethods:
     def _range(self, position: ScanCursor, values: bool) -> Range[Any]:
         def fetch_more(rows: RowBuffer[Any]) -> bool:
             has_more: bool = self._run(
-                lambda client: rows.fetch_more(client.more_rows if values else client.more_keys),
+                lambda client: rows.fetch_more(client._more_rows if values else client._more_keys),
                 position.timeout_s,
             )
             return has_more

@@ -30,6 +30,7 @@ from dynamo_ray.client.arguments import (
 from dynamo_ray.client.coding import BYTES, Coding
 from dynamo_ray.client.exact.locks import AsyncLock
 from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, found_of
+from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
 )
@@ -86,6 +87,7 @@ class Writes(NamedTuple):
     ttl_ms: int = 0
 
 
+@with_old_names("begin_update", "more_keys", "more_rows", "write_back")
 class AsyncExactKeys(Generic[V]):
     """The API for exact (linearizable) keys, available as `client.exact`.
 
@@ -216,17 +218,17 @@ class AsyncExactKeys(Generic[V]):
         Raises ConditionFailedError if every attempt conflicts, and otherwise the errors of `put`.
         """
         budget = TimeBudget(timeout_s)
-        turn, found = await self.begin_update(key, change, ttl_s, budget)
+        turn, found = await self._begin_update(key, change, ttl_s, budget)
         with turn:
             tries = 0
             while True:
                 changed = self._coding.changed(key, found, change)
-                outcome = await self.write_back(key, changed, found, tries, ttl_s, budget)
+                outcome = await self._write_back(key, changed, found, tries, ttl_s, budget)
                 if isinstance(outcome, ExactWritten):
                     return outcome
                 found, tries = outcome, tries + 1
 
-    async def begin_update(
+    async def _begin_update(
         self, key: Key, change: Any, ttl_s: float | None, timeout_s: float | TimeBudget | None
     ) -> tuple[UpdateLock, ExactFound]:
         """Do the first half of an `update`: lock the key within this process, and read it.
@@ -246,7 +248,7 @@ class AsyncExactKeys(Generic[V]):
             turn.end()
             raise
 
-    async def write_back(
+    async def _write_back(
         self,
         key: Key,
         changed: Any,
@@ -466,22 +468,22 @@ class AsyncExactKeys(Generic[V]):
 
     def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
         if values:
-            return AsyncRange(position, self.more_rows, self._coding.decode_row)
-        return AsyncRange(position, self.more_keys)
+            return AsyncRange(position, self._more_rows, self._coding.decode_row)
+        return AsyncRange(position, self._more_keys)
 
-    async def more_keys(self, position: ScanCursor) -> list[bytes]:
+    async def _more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         shared, in_flight, options = self._prepare(position.timeout_s)
         with in_flight:
             return await position.keys(shared.session, 0, options.timeout_s, True)
 
-    async def more_rows(self, position: ScanCursor) -> list[tuple[bytes, ExactFound]]:
+    async def _more_rows(self, position: ScanCursor) -> list[tuple[bytes, ExactFound]]:
         """Fetch the next (key, ExactFound) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, ExactFound]:
             return await self._raw.get_many(keys, timeout_s=position.timeout_s)
 
-        return await position.rows(lambda: self.more_keys(position), get)
+        return await position.rows(lambda: self._more_keys(position), get)
 
     # ---- sending operations
 

@@ -181,9 +181,9 @@ def test_update_fails_after_too_many_conflicts() -> None:
     async def scenario(exact: AsyncExactKeys) -> None:
         found = ExactFound(b"old", 5)
         args = "k", b"new", found
-        assert await exact.write_back(*args, 0, None, TimeBudget(None)) == ExactFound(None, 0)
+        assert await exact._write_back(*args, 0, None, TimeBudget(None)) == ExactFound(None, 0)
         with pytest.raises(ConditionFailedError):
-            await exact.write_back(*args, UPDATE_TRIES, None, TimeBudget(None))
+            await exact._write_back(*args, UPDATE_TRIES, None, TimeBudget(None))
 
     story(owned, scenario)
 

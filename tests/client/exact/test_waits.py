@@ -368,7 +368,7 @@ def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
 def test_close_ends_only_the_waits_of_that_client_and_does_not_wait(tmp_path):
     async def story():
         async with serving(tmp_path) as (cluster, _, writer):
-            one, other = [(await cluster.connect()).share() for _ in range(2)]
+            one, other = [(await cluster.connect())._share() for _ in range(2)]
             closed, kept = await waiting(one.exact), await waiting(other.exact)
             await asyncio.wait_for(one.close(), PROMPT_S)
             with pytest.raises(ClosedError):

@@ -79,7 +79,7 @@ def test_spans_show_error_type_and_steps_of_replicas(
 ) -> None:
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
-            client = (await cluster.connect()).share()
+            client = (await cluster.connect())._share()
             await client.with_options(trace=as_spans).put("k", b"v")
             put = named(spans)["put loopback"]
             (attempt,) = [s for s in spans.get_finished_spans() if s.parent == put.context]

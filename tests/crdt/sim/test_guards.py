@@ -90,15 +90,15 @@ def writers_are_forgotten_at_once(patch):
 
 
 def timeouts_of_folds_are_reported_as_failures(patch):
-    write_back = AsyncClient.write_back
+    _write_back = AsyncClient._write_back
 
     async def write_back_or_fail(*args):
         try:
-            return await write_back(*args)
+            return await _write_back(*args)
         except OperationTimeoutError as error:
             raise OperationTimeoutError(error.required, error.received, False) from None
 
-    patch.setattr(AsyncClient, "write_back", write_back_or_fail)
+    patch.setattr(AsyncClient, "_write_back", write_back_or_fail)
 
 
 def batches_ignore_the_order_of_their_changes(patch):

@@ -126,7 +126,7 @@ class Load:
     async def _watch(self, client: Any) -> None:
         while self.recorder.going:
             try:
-                (status,) = await client.ask(STATUS, ())
+                (status,) = await client._ask(STATUS, ())
                 self.suspected.append((now_us(), frozenset(status["suspected"])))
             except DynamoError:
                 pass  # the coordinator itself may be down

@@ -1,0 +1,20 @@
+"""Keeps internal methods of the clients callable by the names that earlier releases gave them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+Class = TypeVar("Class", bound=type[Any])
+
+
+def with_old_names(*names: str) -> Callable[[Class], Class]:
+    """Return a class decorator that makes each `name` an alias of `_name`, hidden from `dir`."""
+
+    def add_aliases(cls: Class) -> Class:
+        for name in names:
+            setattr(cls, name, getattr(cls, f"_{name}"))
+        cls.__dir__ = lambda self: set(object.__dir__(self)).difference(names)
+        return cls
+
+    return add_aliases
