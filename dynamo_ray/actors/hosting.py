@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 
 import msgpack
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.ray_compat.ray_internals import keep_output_from_drivers
 from dynamo_ray.wire.event_loop import new_event_loop
@@ -41,10 +42,9 @@ class HostedServer:
         asyncio.run_coroutine_threadsafe(self._start(opener), self._loop)
 
     async def _start(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        pause_s = RETRY_S
+        backoff = Backoff(RETRY_S, MAX_RETRY_S)
         while not await self._open(opener):
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_RETRY_S)
+            await asyncio.sleep(backoff.next_s())
 
     async def _open(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         try:

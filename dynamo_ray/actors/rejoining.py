@@ -11,6 +11,7 @@ import logging
 from time import sleep
 
 from dynamo_ray.actors import fleet
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.membership import View
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.2, 30.0
@@ -19,15 +20,14 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 def introduce_members(cluster: str, me: str) -> None:
     """Exchange views among all members through Ray, until the node named `me` can use gossip."""
-    pause_s = FIRST_PAUSE_S
+    backoff = Backoff(FIRST_PAUSE_S, MAX_PAUSE_S)
     while True:
-        sleep(pause_s)
+        sleep(backoff.next_s())
         try:
             if _exchange_views(cluster, me):
                 return
         except Exception as error:  # Ray's head node may be down
             _log.warning("could not reach the other members through Ray, will retry: %s", error)
-        pause_s = min(MAX_PAUSE_S, 2 * pause_s)
 
 
 def _exchange_views(cluster: str, me: str) -> bool:

@@ -33,13 +33,22 @@ from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
-from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
+from dynamo_ray.core.messages.messages import (
+    TRANSIENT,
+    Code,
+    Fetch,
+    Fetched,
+    Merge,
+    Merged,
+    Refused,
+)
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
@@ -65,7 +74,6 @@ CONCURRENCY = 4
 REQUEST_S = 10.0
 RETRY_FOR_S = 15.0
 RETRY_FIRST_S, RETRY_MAX_S = 0.05, 1.0
-TRANSIENT = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 
 
 class ClusterInternals(NamedTuple):
@@ -324,21 +332,20 @@ class _Restorer:
     async def _ask(self, node: bytes, epoch: bytes, message: Any) -> Any:
         """Send a message to a node, with retries. Return the reply, or None if there is none."""
         loop = asyncio.get_running_loop()
-        deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
+        deadline, backoff = loop.time() + RETRY_FOR_S, Backoff(RETRY_FIRST_S, RETRY_MAX_S)
         while node not in self._failed:
             await self._nodes.reach([node])
             answer = await self._nodes.ask_owner(node, epoch, message, REQUEST_S)
             refused_for_now = isinstance(answer, Refused) and answer.code in TRANSIENT
-            if answer is not None and not refused_for_now:
+            if answer is not None and (is_epoch_mismatch(answer) or not refused_for_now):
                 is_refused = isinstance(answer, Refused) and not _is_too_long(answer)
                 if is_refused and not is_epoch_mismatch(answer):
                     self._failed.add(node)
                 return answer
-            if loop.time() + wait_s > deadline:
+            if loop.time() + (wait_s := backoff.next_s()) > deadline:
                 self._failed.add(node)
                 break
             await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, RETRY_MAX_S)
         return None
 
 

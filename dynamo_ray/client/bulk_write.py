@@ -10,6 +10,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import in_daemon_thread as in_daemon_thread
 
@@ -225,8 +226,9 @@ class _BulkWrite:
         """Write a batch of items, retrying temporary failures for up to RETRY_FOR_S seconds."""
         # As long as other writes succeed, retries run in a separate task, so that later batches are
         # not delayed. If no write succeeds, all batches wait until the bulk write is aborted.
-        wait_s, checked_at = RETRY_FIRST_S, started_at
+        backoff, checked_at = Backoff(RETRY_FIRST_S, RETRY_MAX_S), started_at
         while pending:
+            wait_s = backoff.next_s()
             if is_retry:
                 await asyncio.sleep(wait_s)
             failures = await self._try(pending)
@@ -259,7 +261,7 @@ class _BulkWrite:
                 return
             if pending and not is_retry:
                 await asyncio.sleep(wait_s)
-            checked_at, wait_s = now, min(2 * wait_s, RETRY_MAX_S)
+            checked_at = now
 
     def _count(self, tried: dict[bytes, Item], failures: dict[Any, DynamoError]) -> None:
         written = [item for key, item in tried.items() if key not in failures]

@@ -24,6 +24,7 @@ from dynamo_ray.client.arguments import put_row
 from dynamo_ray.client.results import CONCURRENT, Found, state_of
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.version import State, Version
@@ -290,10 +291,10 @@ class _Change:
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
         ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
-        pause_s, found = policy.poll_s(state), first
+        backoff = Backoff(policy.poll_s(state), MAX_POLL_S, rng, jitter=(0.5, 1.5), factor=1.5)
+        found = first
         while (left_s := ends_at - runtime.monotonic()) > 0:
-            await self._sleep(min(left_s, pause_s * rng.uniform(0.5, 1.5)))
-            pause_s = min(1.5 * pause_s, MAX_POLL_S)
+            await self._sleep(min(left_s, backoff.next_s()))
             found = await self._get()
             if not policy.large_versions(state := state_of(found)):
                 break
@@ -351,7 +352,7 @@ class _Change:
             return
         await self._take_lock()
         if tries > 1:
-            await self._sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
+            await self._sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
         if (found := await self._await_fold()) is None:
             return
         state = state_of(found)
@@ -371,9 +372,9 @@ class _Change:
             return found
         patience_s = policy.patience_s(state, runtime.wall_ms(), runtime.rng().random())
         left_s = min(patience_s, self._patience_s)
-        pause_s = MAX_PAUSE_S
+        backoff = Backoff(MAX_PAUSE_S, MAX_POLL_S)
         while left_s > 0:
-            began = runtime.monotonic()
+            began, pause_s = runtime.monotonic(), backoff.next_s()
             await self._sleep(min(left_s, pause_s))
             found = await self._get()
             took_s = max(pause_s, runtime.monotonic() - began)
@@ -381,7 +382,6 @@ class _Change:
             later = state_of(found)
             if policy.folder_of(later) != folder or len(later.versions) < len(state.versions):
                 return None
-            pause_s = min(2 * pause_s, MAX_POLL_S)
         return found
 
     async def _sleep(self, seconds: float) -> None:

@@ -10,7 +10,6 @@ the shuffle comes first. Its result is kept, so that no pass claims a key that t
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,9 +17,11 @@ import pyarrow as pa
 
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
+from dynamo_ray.client.retries import retried
 from dynamo_ray.cluster.connecting import ConnectArguments, open_async
 from dynamo_ray.cluster.datasets import missing_column, reachable_way
-from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
+from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.first_seen.client import Call, digests_of, prepare_call
 
 DIGEST, GROUP = "__dynamo_ray_digest", "__dynamo_ray_group"
@@ -98,14 +99,8 @@ def unseen_rows(rows: pa.Table, way: ConnectArguments, call: Call) -> pa.Table:
 async def _claim(way: ConnectArguments, call: Call) -> list[bool]:
     client = await open_async(way)
     try:
-        gives_up_at = None
-        while True:
-            try:
-                return await client.exact._first_seen(call, None)
-            except DynamoError as error:
-                gives_up_at = gives_up_at or time.monotonic() + RETRY_FOR_S
-                if not error.retryable or time.monotonic() > gives_up_at:
-                    raise
-            await asyncio.sleep(PAUSE_S)
+        return await retried(
+            lambda: client.exact._first_seen(call, None), Backoff(PAUSE_S), RETRY_FOR_S
+        )
     finally:
         await client.close(0)

@@ -20,11 +20,12 @@ from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.exact.lock_driver import LockDriver
 from dynamo_ray.client.exact.locks import acquire_blocking, release_blocking
 from dynamo_ray.client.results import ExactFound
+from dynamo_ray.client.retries import retried
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,
     ConditionFailedError,
-    DynamoError,
     OperationTimeoutError,
     OverloadedError,
     UnavailableError,
@@ -41,23 +42,8 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 1.0
 CALL_KEYS, CALL_BYTES = 1000, 4_000_000  # a call of this size fits in a short time-out
 
 
-class Backoff:
-    """Growing random pauses between the attempts of one operation, for RETRY_S in total."""
-
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        self._deadline: float | None = None
-        self._pause_s = FIRST_PAUSE_S
-
-    async def pause(self) -> bool:
-        """Wait before the next attempt. Return False instead if the time is used up."""
-        if self._deadline is None:
-            self._deadline = runtime.monotonic() + RETRY_S
-        if runtime.monotonic() >= self._deadline:
-            return False
-        await self._connection.sleep(runtime.rng().uniform(0, self._pause_s))
-        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
-        return True
+def new_backoff() -> Backoff:
+    return Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S, runtime.rng())
 
 
 class Connection(ABC):
@@ -139,14 +125,15 @@ class Connection(ABC):
             return None
         return version
 
-    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
-        backoff = Backoff(self)
-        while True:
-            try:
-                return await request()
-            except DynamoError as error:
-                if not error.retryable or not await backoff.pause():
-                    raise
+    async def pause(self, backoff: Backoff) -> bool:
+        """Wait before the next attempt. Return False instead if RETRY_S have passed."""
+        if backoff.has_lasted(RETRY_S, runtime.monotonic()):
+            return False
+        await self.sleep(backoff.next_s())
+        return True
+
+    def _retry(self, request: Callable[[], Awaitable[T]]) -> Work[T]:
+        return retried(request, new_backoff(), RETRY_S, sleep=self.sleep)
 
     async def _many(
         self,

@@ -18,7 +18,7 @@ from langgraph.store.base import Item, PutOp, SearchItem
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
 from dynamo_ray.langgraph import item_values, layout
-from dynamo_ray.langgraph.connection import Backoff, Connection
+from dynamo_ray.langgraph.connection import Connection, new_backoff
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.threads.records import FORMAT, NEWEST_FORMAT, check_format
 from dynamo_ray.langgraph.threads.thread import random_name
@@ -89,7 +89,7 @@ class Items:
 
     async def write(self, puts: Mapping[bytes, PutOp]) -> None:
         """Write items. Each is read first and written conditionally, to keep its creation time."""
-        backoff = Backoff(self._connection)
+        backoff = new_backoff()
         while puts:
             old = await self.read_without_values(puts)
             versions = {key: old[key].version if key in old else 0 for key in puts}
@@ -107,7 +107,7 @@ class Items:
                 if ours := [*pieces, *(old[key].pieces if key in old else ())]:
                     await self._sweep(key, ours)
             puts = {key: op for key, op in puts.items() if key not in written}
-            if puts and not await backoff.pause():
+            if puts and not await self._connection.pause(backoff):
                 raise OverloadedError(1, "other programs keep changing the same item")
 
     async def delete(self, keys: list[bytes]) -> None:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.history import History
 from dynamo_ray.wire.keys import client_credentials
@@ -43,7 +44,7 @@ class Poller:
         self._collector: Collector | None = None
         self._opening: asyncio.Task[None] | None = None
         self._unanswered = 0
-        self._backoff_s = RETRY_S
+        self._backoff = Backoff(RETRY_S, MAX_RETRY_S)
 
     @property
     def status_text(self) -> str:
@@ -91,10 +92,9 @@ class Poller:
             if self._collector is None:
                 self.problem = str(error)
             _log.debug("cannot find the cluster, will retry: %s", error)
-            await asyncio.sleep(self._backoff_s)
-            self._backoff_s = min(MAX_RETRY_S, 2 * self._backoff_s)
+            await asyncio.sleep(self._backoff.next_s())
             return
-        self._backoff_s = RETRY_S
+        self._backoff.reset()
         self._close()
         self._session, self._unanswered = session, 0
         self._collector = Collector(session, client_credentials(token.strip()))

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.profiles.files import home
 
 # A process that has served for this long is considered to have started successfully.
@@ -48,8 +49,8 @@ class CrashHistory:
 
     @property
     def pause_s(self) -> float:
-        times = min(self.early_exits - FREE_RESTARTS - 1, 32)  # 2**1024 would overflow a float
-        return min(MAX_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
+        times = self.early_exits - FREE_RESTARTS - 1
+        return Backoff(PAUSE_S, MAX_PAUSE_S).nth_s(times) if times >= 0 else 0.0
 
     def begin(self) -> None:
         """Record that the startup delay is over, so that an exit from now on counts as a crash."""

@@ -5,7 +5,6 @@ The rows themselves hold no types, so that they are the same as those that `load
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -13,8 +12,10 @@ from typing import TypeVar
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
+from dynamo_ray.client.retries import retried
 from dynamo_ray.core.add_ons.keys import COLUMNS_PREFIX
-from dynamo_ray.errors import ConditionFailedError, DynamoError, WrongTypeError
+from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.errors import ConditionFailedError, WrongTypeError
 from dynamo_ray.rows.column_types import ColumnTypes, merged
 
 T = TypeVar("T")
@@ -92,13 +93,4 @@ def _decoded(key: bytes, stored: bytes | None) -> ColumnTypes:
 
 
 async def _retried(call: Callable[[], Awaitable[T]]) -> T:
-    now = asyncio.get_running_loop().time
-    deadline = now() + RETRY_FOR_S
-    while True:
-        try:
-            return await call()
-        except DynamoError as error:
-            is_temporary = error.retryable or isinstance(error, ConditionFailedError)
-            if not is_temporary or now() > deadline:
-                raise
-        await asyncio.sleep(RETRY_FIRST_S)
+    return await retried(call, Backoff(RETRY_FIRST_S), RETRY_FOR_S, (ConditionFailedError,))

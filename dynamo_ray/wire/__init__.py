@@ -29,14 +29,13 @@ from dynamo_ray.wire.keys import (
 )
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Handler, Options
-from dynamo_ray.wire.peers import Backoff, Hooks, Peer
+from dynamo_ray.wire.peers import Hooks, Peer
 
 __all__ = [
     "CLIENT",
     "MAX_FRAME_BYTES",
     "PEER",
     "PING",
-    "Backoff",
     "CallError",
     "Connection",
     "Credentials",

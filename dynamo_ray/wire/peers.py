@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.connections import CLOSED_HERE, Connection
 from dynamo_ray.wire.errors import (
@@ -45,22 +46,7 @@ class Hooks:
 
 
 NO_HOOKS = Hooks()
-
-
-class Backoff:
-    def __init__(self, first_s: float, max_s: float, rng: Random) -> None:
-        self._first_s = first_s
-        self._max_s = max_s
-        self._rng = rng
-        self._next_s = first_s
-
-    def next_s(self) -> float:
-        delay_s = self._next_s
-        self._next_s = min(self._max_s, 2 * delay_s)
-        return delay_s * (0.5 + 0.5 * self._rng.random())
-
-    def reset(self) -> None:
-        self._next_s = self._first_s
+JITTER = 0.5, 1.0  # spreads the reconnections of many peers
 
 
 class Peer(Channel):
@@ -86,7 +72,7 @@ class Peer(Channel):
         self._server_id = server_id
         self._interval_s = options.interval_s
         self._max_missed = options.missed_pings
-        self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng)
+        self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng, JITTER)
         self._patience_s = options.handshake_s
         self._closed = False
         self._attempt: asyncio.Task[None] | None = None

@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure, RefusedError, UnreachableError
 from dynamo_ray.wire.options import Options
-from dynamo_ray.wire.peers import MAX_SKIPPED_PINGS, Backoff, Peer
+from dynamo_ray.wire.peers import JITTER, MAX_SKIPPED_PINGS, Peer
 from tests.wire.conftest import IDENTITY
 
 ECHO, SILENT = 7, 8
@@ -36,7 +37,7 @@ def log_hooks(peer_log: list[Any]) -> dict[str, Any]:
 
 
 def test_backoff_doubles_up_to_its_maximum_and_can_be_reset() -> None:
-    backoff = Backoff(0.05, 1.0, Random(3))
+    backoff = Backoff(0.05, 1.0, Random(3), JITTER)
     steps = [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
     for most in steps:
         assert most / 2 <= backoff.next_s() <= most
@@ -46,7 +47,7 @@ def test_backoff_doubles_up_to_its_maximum_and_can_be_reset() -> None:
 
 def test_backoff_differs_between_peers() -> None:
     """The peers of a restarted node must not all reconnect at the same moment."""
-    firsts = {Backoff(0.05, 1.0, Random(seed)).next_s() for seed in range(100)}
+    firsts = {Backoff(0.05, 1.0, Random(seed), JITTER).next_s() for seed in range(100)}
     assert len(firsts) == 100
 
 

@@ -41,6 +41,7 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.reply_errors import outcomes_of
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.exact import LATER_KINDS, End, Kind
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
@@ -285,7 +286,7 @@ class AsyncExactKeys(Generic[V]):
             if tries >= UPDATE_TRIES or budget.is_exhausted:
                 raise
         with budget.step():
-            await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
+            await asyncio.sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
         with budget.step() as left_s:
             return await self._raw.get(key, timeout_s=left_s)
 

@@ -15,6 +15,7 @@ from dynamo_ray.client.transport.batching import DefaultTimeout, IsAwaited, OnAn
 from dynamo_ray.client.transport.channels import Channel, Channels
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client.attempts import (
     count_of,
     is_strict,
@@ -248,11 +249,11 @@ class FlowControl:
 class _TrackedRequest:
     __slots__ = (
         "_awaits",
+        "_backoff",
         "_busy",
         "_message",
         "_on_answer",
         "_partial",
-        "_pause_s",
         "_rows",
         "_sent_at",
         "_since",
@@ -278,7 +279,7 @@ class _TrackedRequest:
         self._timeout_s = timeout_s
         self._since = since
         self._on_answer = on_answer
-        self._pause_s = PAUSE_S
+        self._backoff: Backoff | None = None  # created for the first retry
         self._busy: Refused | None = None
         self._partial: Any = None  # results so far; those of `_rows` are still pending
         self._rows: list[int] = []
@@ -353,10 +354,10 @@ class _TrackedRequest:
         # that its reply takes as long as the previous one.
         traffic = self._traffic
         now = traffic.loop.time()
-        again_at, took_s = now + self._pause_s, now - self._sent_at
+        self._backoff = self._backoff or Backoff(PAUSE_S, self._timeout_s / 8)
+        again_at, took_s = now + self._backoff.next_s(), now - self._sent_at
         if again_at + took_s >= traffic.ends_at(self._since, self._timeout_s):
             return False
-        self._pause_s = min(self._timeout_s / 8, 2 * self._pause_s)
         traffic.loop.call_at(again_at, self._send_again)
         return True
 

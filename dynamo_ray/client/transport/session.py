@@ -14,6 +14,7 @@ from typing import Any
 from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.transport.failover import Request, ask_local
 from dynamo_ray.client.transport.seeds import Seeds
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, ClusterConfigError, config_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Ring
@@ -240,15 +241,14 @@ class Session:
     async def _refresh_loop(self) -> None:
         # Start with a short interval, because the first member to answer may not yet know all
         # members of a new cluster.
-        pause_s = MIN_REFRESH_S
+        backoff = Backoff(MIN_REFRESH_S, REFRESH_S)
         while True:
             if not all(channel.connected for channel in self._channels.values()):
-                pause_s = MIN_REFRESH_S
+                backoff.reset()
             # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(backoff.next_s()):
                     await self._lost.wait()
-            pause_s = min(REFRESH_S, 2 * pause_s)
             await asyncio.sleep(LOST_S)
             self._lost.clear()
             self._channels.update()  # the refresh may wait long for silent coordinators

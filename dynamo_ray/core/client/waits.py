@@ -15,6 +15,7 @@ from collections.abc import Hashable, Iterable
 from math import inf
 from typing import Any, Generic, TypeVar
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.messages.long_polls import Subscription, is_failure
 from dynamo_ray.core.messages.watches import ClientPoll, Watch
@@ -49,7 +50,8 @@ class Waits(Generic[W]):
         self._due = Deadlines[bytes]()  # when to read each key that needs it
         self._reads = 0
         self._subscription = Subscription(subscriber, ClientPoll)
-        self._retry_at = self._retry_s = 0.0  # after a poll has failed
+        self._retry_at = 0.0  # after a poll has failed
+        self._backoff = Backoff(FIRST_PAUSE_S, MAX_PAUSE_S)
         self._repeat_at = 0.0  # of a poll that changes no watch
 
     @property
@@ -162,14 +164,14 @@ class Waits(Generic[W]):
         if is_failure(outcome):
             self.on_unsubscribed(now)
             return False
-        self._retry_s, self._repeat_at = 0.0, now + outcome.pause_ms / 1000
+        self._backoff.reset()
+        self._repeat_at = now + outcome.pause_ms / 1000
         self._on_notices(self._subscription.on_notices(poll.number, outcome), now)
         return True
 
     def on_unsubscribed(self, now: float) -> None:
         """Read all watched keys again, because no coordinator watches them."""
-        self._retry_s = min(MAX_PAUSE_S, max(FIRST_PAUSE_S, 2 * self._retry_s))
-        self._retry_at = now + self._retry_s
+        self._retry_at = now + self._backoff.next_s()
         self._on_notices(self._subscription.reset(), now)
 
     def _on_notices(self, watches: Iterable[Watch], now: float) -> None:

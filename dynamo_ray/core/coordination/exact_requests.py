@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.exact_results import ExactResults
@@ -19,7 +20,7 @@ from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import End, ExactDone, Kind
-from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
+from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, TRANSIENT, Code, Failure, Refused
 
 PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
@@ -28,8 +29,6 @@ MARGIN_S = 0.2
 # If the first replies to a quorum read disagree, it waits for the others until the next tick. That
 # needs a time-out of this many ticks, so that a proposer still has time afterwards.
 MIN_TICKS_TO_WAIT = 5
-# Temporary refusals: the owner may accept the request a moment later.
-TEMPORARY = frozenset({Code.OTHER_EPOCH, Code.NOT_READY, Code.OVERLOADED, Code.EXPIRED})
 NOT_DONE = "no owner of the key could complete the operation before the time-out"
 
 
@@ -83,13 +82,13 @@ class OwnerRequest:
 
     def on_refused(self, failure: Failure) -> None:
         """Record why an owner refused, keeping the most serious reason to report to the client."""
-        self.may_retry = self.may_retry or failure.code in TEMPORARY
+        self.may_retry = self.may_retry or failure.code in TRANSIENT
         if self.reason is None or _severity(failure) > _severity(self.reason):
             self.reason = failure
 
 
 def _severity(why: Failure) -> tuple[bool, int, int]:
-    return why.code not in TEMPORARY, why.code, why.received
+    return why.code not in TRANSIENT, why.code, why.received
 
 
 class ExactRequests(BaseCoordinator[RowGroup]):
@@ -290,7 +289,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
         if not request.may_retry:
             self._give_up(request)
         if not request.group.results.left.isdisjoint(request.rows):
-            pause_s = min(MAX_PAUSE_S, PAUSE_S * 2**request.pauses)
+            pause_s = Backoff(PAUSE_S, MAX_PAUSE_S).nth_s(request.pauses)
             request.pauses += 1
             self._paused[request] = self._now + pause_s
 

@@ -43,6 +43,8 @@ class Code(IntEnum):
 ALWAYS_REFUSED = frozenset({Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE, Code.BAD_REQUEST})
 # Refusals because of load. Nothing was applied, and a retry may succeed a moment later.
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
+# All refusals for which that holds. After OTHER_EPOCH, the sender first needs a newer view.
+TRANSIENT = BUSY | {Code.NOT_READY, Code.OTHER_EPOCH}
 
 
 @value

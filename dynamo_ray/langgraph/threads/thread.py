@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph.connection import Backoff, Connection
+from dynamo_ray.langgraph.connection import Connection, new_backoff
 from dynamo_ray.langgraph.errors import ThreadBusyError
 from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
 from dynamo_ray.langgraph.threads import garbage, paging
@@ -203,12 +203,12 @@ class Attempts:
 
     def __init__(self, thread: Thread) -> None:
         self._thread_id = thread.id
-        self._backoff = Backoff(thread.connection)
+        self._connection, self._backoff = thread.connection, new_backoff()
         self._count = 0
 
     async def next(self) -> None:
         self._count += 1
-        if self._count > self.WITHOUT_PAUSE and not await self._backoff.pause():
+        if self._count > self.WITHOUT_PAUSE and not await self._connection.pause(self._backoff):
             raise ThreadBusyError(
                 self._thread_id, "is being changed without a pause; try again when it is idle"
             )

@@ -19,6 +19,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client.ids import CLIENT_BYTES, SET_BACK_MS, IdGenerator
 from dynamo_ray.core.exact.content import NO_ID
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
@@ -32,9 +33,8 @@ from dynamo_ray.redis.logic.jobs import Job
 
 MAX_JOBS_PER_TURN = 128
 MAX_SHORTCUTS = 3
-# The back-off of a retry doubles from PAUSE_S. The first retries after a conflict have none.
-PAUSE_S, MAX_PAUSE_S = 0.001, 0.05
-IMMEDIATE_RETRIES = 2
+BACKOFF = Backoff(0.001, 0.05)
+IMMEDIATE_RETRIES = 2  # after a conflict
 
 
 class Ask(NamedTuple):
@@ -307,7 +307,7 @@ class Scheduler:
             return
         # Deterministic jitter: different at each coordinator, reproducible in the simulator.
         jitter = crc32(self._client_id + self._wall_ms.to_bytes(8, "big")) / 2**32
-        pause_s = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(row.jobs[0].tries, 10))
+        pause_s = BACKOFF.nth_s(row.jobs[0].tries)
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:

@@ -1,0 +1,31 @@
+"""Repeats an idempotent call for as long as it fails with temporary errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.process import runtime
+
+T = TypeVar("T")
+
+
+async def retried(
+    call: Callable[[], Awaitable[T]],
+    backoff: Backoff,
+    for_s: float,
+    also: tuple[type[DynamoError], ...] = (),
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+) -> T:
+    """Return the result of `call`. Retry retryable errors, and those in `also`, for `for_s`."""
+    while True:
+        try:
+            return await call()
+        except DynamoError as error:
+            is_temporary = error.retryable or isinstance(error, also)
+            if not is_temporary or backoff.has_lasted(for_s, runtime.monotonic()):
+                raise
+        await sleep(backoff.next_s())
