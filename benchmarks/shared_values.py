@@ -21,11 +21,11 @@ from typing import Protocol, TypeVar
 from benchmarks import floor
 from benchmarks.store import Store
 from dynamo_ray import AsyncClient, last_write_wins
-from dynamo_ray.crdt.logic.policy import FOLD_PERIOD
+from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
 
 SIZES = (10, 1000, 10_000)
 VERBS = ("add", "remove", "read")
-CHANGES = 2 * FOLD_PERIOD  # additions, and as many removals, per contestant and round
+CHANGES = 2 * COMPACTION_PERIOD  # additions, and as many removals, per contestant and round
 READ_EVERY = 7  # changes; so reads meet few siblings as often as many
 
 T = TypeVar("T")

@@ -67,6 +67,7 @@ _MOVES = {
     ("core.coordination", "core.coordination"): "begun:fallback_to_python depth:concurrency_limit"
     " exact:exact_requests in_flight:owner_calls joint:combined_reply made:minted_keys"
     " takeover:fallback_to_python",
+    ("core.crdt", "crdt.logic"): "folding:compaction",
     ("core.exact", "core.exact"): "gift:vote_transfer heirs:acceptor_recovery memory:metadata"
     " sweep:gc",
     ("core.first_seen", "first_seen.logic"): "claimants:callers sealed_log:checksummed_log"

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.workloads import KEYS, KEYS_PER_CALL, VALUE_BYTES
 from dynamo_ray import last_write_wins
-from dynamo_ray.crdt.logic.policy import FOLD_PERIOD
+from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
 
 VALUE = bytes(VALUE_BYTES)
 LIFETIME_S = 3600
@@ -148,8 +148,8 @@ CALLS = {
         for spread in ("uniform", "Zipf")
         for writes, with_context in (("blind puts", False), ("puts with contexts", True))
     },
-    "add to a new set": Call(partial(_add, size=0), chunk=2 * FOLD_PERIOD),
-    "add to a set of 1,000": Call(partial(_add, size=1000), chunk=2 * FOLD_PERIOD),
+    "add to a new set": Call(partial(_add, size=0), chunk=2 * COMPACTION_PERIOD),
+    "add to a set of 1,000": Call(partial(_add, size=1000), chunk=2 * COMPACTION_PERIOD),
     **_large("100 KB", b"big", 100_000),
     **_large("1 MB", b"max", 1_000_000),
     "put_many": Call(_put_many, chunk=5),

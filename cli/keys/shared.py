@@ -45,9 +45,9 @@ class Shown(NamedTuple):
 
 def shown_siblings(found: Found) -> list[Shown]:
     """Return a key's siblings for output, with those of a shared value merged into one."""
-    from dynamo_ray.client.results import folded
+    from dynamo_ray.client.results import compacted
 
-    siblings = [_shown(sibling) for sibling in folded(found.siblings)]
+    siblings = [_shown(sibling) for sibling in compacted(found.siblings)]
     if sum(one.is_shared for one in siblings) < 2:
         return siblings
     # They could not be merged. The contents of the readable ones are only parts of the whole.

@@ -66,12 +66,12 @@ def _summary_as_json(summary: DirectorySummary) -> dict[str, Any]:
 
 def _counts(summary: DirectorySummary) -> dict[str, int]:
     counts = summary.counts
-    shared, unfolded = _count_shared(summary)
+    shared, uncompacted = _count_shared(summary)
     return {
         "keys": counts.keys,
         "values": counts.values,
         "tombstones": counts.tombstones,
-        "siblings": counts.siblings - unfolded,
+        "siblings": counts.siblings - uncompacted,
         "shared": shared,
         "expired": counts.expired,
         "bytes": counts.size,
@@ -83,15 +83,15 @@ def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
     from dynamo_ray.core.versions.version import Kind, decode
     from dynamo_ray.crdt.logic.header import MAGIC, is_shared
 
-    shared = unfolded = 0
+    shared = uncompacted = 0
     for states in summary.examined.found.maps:
         for _, state in states.items():
             if MAGIC in state:
                 values = [one.payload for one in decode(state).versions if one.kind == Kind.VALUE]
                 if values and all(map(is_shared, values)):
                     shared += 1
-                    unfolded += len(values) > 1
-    return shared, unfolded
+                    uncompacted += len(values) > 1
+    return shared, uncompacted
 
 
 def _hints(summary: DirectorySummary) -> dict[str, int]:

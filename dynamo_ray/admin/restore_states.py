@@ -13,7 +13,7 @@ from dynamo_ray.core.versions.restoring import live_versions, overwriting
 from dynamo_ray.core.versions.version import PAYLOAD_AT, State, Version, clock_of, decode
 from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.logic import value as crdt
-from dynamo_ray.crdt.logic.folding import fold
+from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.header import MAGIC, is_reservation, is_shared
 from dynamo_ray.crdt.logic.restoring import reset
 from dynamo_ray.errors import WrongTypeError
@@ -85,7 +85,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
         entries = list(dict.fromkeys(wanted.shared.entries()))
         seen = [one for one in (*before.versions, *versions) if _merged([one]) is not None]
         state = State(decode(clock_of(both)).clock, tuple(seen))
-        current = fold(wanted.shared.kind, state, encoding.decode)
+        current = compact(wanted.shared.kind, state, encoding.decode)
         value, dot = reset(current, wanted.shared.kind, entries, writer)
         payload = encoding.encode(value)
         versions = [versions[-1]._replace(payload=payload, expiry_ms=wanted.expiry_ms)]

@@ -181,7 +181,7 @@ class Found(Kept, Generic[V_co]):
         if len(values) > 1:
             if all(map(is_shared, values)):
                 return merged_payload(values)
-            siblings = folded(siblings)  # a resolver must not pick one change of a shared value
+            siblings = compacted(siblings)  # a resolver must not pick one change of a shared value
             if self._resolver is None:
                 raise conflict_of(siblings)
             return self._resolver(siblings)
@@ -252,7 +252,7 @@ def left_ms(found: Found, now_ms: int) -> int:
 def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 
-    The siblings of a shared set, dict or flag are merged into one value; see `folded`.
+    The siblings of a shared set, dict or flag are merged into one value; see `compacted`.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
@@ -261,10 +261,10 @@ def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[S
         if not is_shared(value := state[PAYLOAD_AT:]):
             return (Sibling(value, wall_ms),)
     siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
-    return folded(tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes)
+    return compacted(tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes)
 
 
-def folded(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
+def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return `siblings`, with those of a shared set, dict or flag merged into one, which is first.
 
     The merged value is valid under any key. The siblings are returned unchanged if one of them is

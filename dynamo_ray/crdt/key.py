@@ -32,9 +32,9 @@ from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.crdt.contents import TOO_MANY
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic import policy
+from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.entries import Edit, names_to_remove, shown_kind
-from dynamo_ray.crdt.logic.folding import fold
-from dynamo_ray.crdt.logic.header import fold_notice, header, is_shared
+from dynamo_ray.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.crdt.logic.names import BLOCK, block_of, reserved_dot
 from dynamo_ray.crdt.logic.value import Entry, Kind, Value, addition, having_seen, merge, removal
 from dynamo_ray.errors import (
@@ -108,12 +108,12 @@ class _Change:
         self._volunteers = False  # to fold, although no fold is due
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' folds
         self._lock: UpdateLock | None = None
-        self._must_fold = False  # because the key has no room for another sibling
+        self._must_compact = False  # because the key has no room for another sibling
         self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
 
     @property
     def _reads(self) -> bool:
-        return self._must_fold or self._ttl_s is not None or self._edit.removes is not None
+        return self._must_compact or self._ttl_s is not None or self._edit.removes is not None
 
     async def run(self) -> Collection[Entry]:
         try:
@@ -169,13 +169,13 @@ class _Change:
     async def _add(self) -> None:
         assert self._reserved is not None
         unknown = None
-        if self._volunteers or policy.is_fold_due(self._reserved):
+        if self._volunteers or policy.is_compaction_due(self._reserved):
             # An addition must not depend on a read, so it goes on if the fold fails.
             try:
                 await self._take_lock()
-                found, may_fold = await self._claim_fold(await self._get())
-                if may_fold:
-                    await self._write(found, should_fold=True, must_fold=True)
+                found, may_compact = await self._reserve_compaction(await self._get())
+                if may_compact:
+                    await self._write(found, should_compact=True, must_compact=True)
                     return
             except OperationTimeoutError as error:
                 unknown = error if error.maybe_applied else None
@@ -193,18 +193,18 @@ class _Change:
             return seen
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
-    async def _claim_fold(self, found: Found) -> tuple[Found, bool]:
+    async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
         """Return the latest read, and False if this change should leave the fold to another."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
-        return await self._announce_fold(found)
+        return await self._announce_compaction(found)
 
-    async def _announce_fold(self, found: Found) -> tuple[Found, bool]:
+    async def _announce_compaction(self, found: Found) -> tuple[Found, bool]:
         """Put a notice unless there is one. Return the latest read, and whether it came first."""
         if policy.folder_of(state_of(found)) is not None:
             return found, False
         try:
-            context = await self._put(fold_notice(self._kind), self._context)
+            context = await self._put(compaction_notice(self._kind), self._context)
         except OperationTimeoutError:  # a notice alone changes nothing
             return found, False
         notice = reserved_dot(_clock_of(context), _clock_of(self._context))
@@ -222,39 +222,43 @@ class _Change:
         found, self._expiring = await self._get(), None
         if self._can_renew_together(found):
             return await self._renew_together(found)
-        must_fold = self._must_fold or self._ttl_s is not None  # no sibling may outlive the others
-        should_fold = must_fold or policy.should_fold(state_of(found))
-        if should_fold and not must_fold:
-            found, should_fold = await self._claim_fold(found)
-        return await self._write(found, should_fold, must_fold)
+        must_compact = (
+            self._must_compact or self._ttl_s is not None
+        )  # no sibling may outlive the others
+        should_compact = must_compact or policy.should_compact(state_of(found))
+        if should_compact and not must_compact:
+            found, should_compact = await self._reserve_compaction(found)
+        return await self._write(found, should_compact, must_compact)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
         """Return the fold of a read, the change to make to it, and the entries that it removes."""
         siblings = {payload: decode(payload) for payload in found.values}
-        folded = _checked(fold(self._kind, state_of(found), siblings.__getitem__), self._kind)
+        compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
-        removed = [entry for name, entry in names.items() if folded.holds(name)]
-        return folded, merge([removal(self._kind, names), self._own_part()]), removed
+        removed = [entry for name, entry in names.items() if compacted.holds(name)]
+        return compacted, merge([removal(self._kind, names), self._own_part()]), removed
 
-    async def _write(self, found: Found, should_fold: bool, must_fold: bool) -> Collection[Entry]:
-        folded, change, removed = self._plan(found)
-        if not change.parts and not (found.found and should_fold):
+    async def _write(
+        self, found: Found, should_compact: bool, must_compact: bool
+    ) -> Collection[Entry]:
+        compacted, change, removed = self._plan(found)
+        if not change.parts and not (found.found and should_compact):
             # A fold is written even if nothing matches: an earlier attempt of this removal may have
             # replaced the value at fewer than W nodes.
             return ()
-        if should_fold:
+        if should_compact:
             try:
-                await self._replace(found, _changed(folded, change))
+                await self._replace(found, _changed(compacted, change))
                 return removed
             except TooLargeError:
-                if must_fold:
+                if must_compact:
                     raise
         if change.parts:
             await self._put(encode(change), self._context)
         return removed
 
     def _can_renew_together(self, found: Found) -> bool:
-        if self._must_fold or (self._ttl_s is None and (self._edit.adds or not found.expiry_ms)):
+        if self._must_compact or (self._ttl_s is None and (self._edit.adds or not found.expiry_ms)):
             return False
         limit = self._client.session.settings.limits.value_bytes
         return all(
@@ -264,10 +268,10 @@ class _Change:
     async def _renew_together(self, first: Found) -> Collection[Entry]:
         """Change a large value with a lifetime, which only one client at a time should rewrite."""
         self._expiring = first if self._ttl_s is None else None
-        found, may_fold = await self._announce_fold(first)
-        if may_fold:
-            folded, change, removed = self._plan(found)
-            await self._renew(first, found, folded, change, self._has_waiters(found))
+        found, may_compact = await self._announce_compaction(first)
+        if may_compact:
+            compacted, change, removed = self._plan(found)
+            await self._renew(first, found, compacted, change, self._has_waiters(found))
             return removed
         change, removed = self._own_part(), []
         if self._edit.removes is not None:
@@ -280,8 +284,8 @@ class _Change:
                     # The value may have expired meanwhile, so the first read is renewed. But it
                     # may also have been emptied, and those removals must last as long.
                     change, last = merge([change, *map(decode, last.values)]), first
-                folded = fold(self._kind, state_of(last), decode)
-                await self._renew(first, last, folded, change, has_waiters=True)
+                compacted = compact(self._kind, state_of(last), decode)
+                await self._renew(first, last, compacted, change, has_waiters=True)
         except DynamoError as error:  # rule known-outcomes
             raise OperationTimeoutError(0, 0, True, NOT_RENEWED) from error
         return removed
@@ -302,8 +306,8 @@ class _Change:
                 return None
             context = self._context
             with suppress(TooManySiblingsError):
-                found, may_fold = await self._announce_fold(found)
-                if may_fold:
+                found, may_compact = await self._announce_compaction(found)
+                if may_compact:
                     break
                 if self._context != context:
                     await self._withdraw_notices()
@@ -312,27 +316,31 @@ class _Change:
     def _is_renewed(self, state: State, change: Dot) -> bool:
         if any(version.dot == change for version in state.versions):
             return False
-        return any(decode(one.payload).has_seen(change) for one in self._confirmed_folds(state))
+        return any(
+            decode(one.payload).has_seen(change) for one in self._confirmed_compactions(state)
+        )
 
-    def _confirmed_folds(self, state: State) -> list[Version]:
+    def _confirmed_compactions(self, state: State) -> list[Version]:
         small = {one.payload for one in state.versions if len(one.payload) <= policy.SMALL_BYTES}
         return [one for one in policy.large_versions(state) if self._seen([one.dot]) in small]
 
     def _has_waiters(self, found: Found) -> bool:
         state = state_of(found)
         others = [one for one in state.versions if one.dot not in (self._reserved, *self._notices)]
-        return len(others) > 1 + len(self._confirmed_folds(state))
+        return len(others) > 1 + len(self._confirmed_compactions(state))
 
     async def _renew(
-        self, first: Found, found: Found, folded: Value, change: Value, has_waiters: bool
+        self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
         """Replace the siblings of `found` by their fold with `change`, and put its receipt."""
         try:
-            dot = await self._replace(found, _changed(folded, change))
+            dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
             with suppress(DynamoError):
                 await self._withdraw_notices()
-            await self._replace(first, _changed(fold(self._kind, state_of(first), decode), change))
+            await self._replace(
+                first, _changed(compact(self._kind, state_of(first), decode), change)
+            )
             return
         if has_waiters and dot is not None:
             with suppress(DynamoError):  # one of them will fold instead
@@ -353,17 +361,17 @@ class _Change:
         await self._take_lock()
         if tries > 1:
             await self._sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
-        if (found := await self._await_fold()) is None:
+        if (found := await self._await_compaction()) is None:
             return
         state = state_of(found)
         if self._reserved is not None or not self._edit.adds:
-            self._must_fold = True
+            self._must_compact = True
         # If the key is not crowded, another call has probably just folded it. But the limit also
         # counts bytes that a read does not show, so fold anyway if the refusals go on.
         elif policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
-            await self._replace(found, fold(self._kind, state, decode))
+            await self._replace(found, compact(self._kind, state, decode))
 
-    async def _await_fold(self) -> Found | None:
+    async def _await_compaction(self) -> Found | None:
         """Give another client time to fold the value. Return the last read if none has."""
         found = await self._get()
         state = state_of(found)
@@ -411,8 +419,8 @@ class _Change:
         return reserved_dot(_clock_of(written.context), _clock_of(found.context))
 
 
-def _changed(folded: Value, change: Value) -> Value:
-    return replace(merge([folded, change]), clock_writers=folded.clock_writers)
+def _changed(compacted: Value, change: Value) -> Value:
+    return replace(merge([compacted, change]), clock_writers=compacted.clock_writers)
 
 
 def _clock_of(context: bytes) -> Clock:

@@ -1,6 +1,6 @@
 """The client's side of `exact.first_seen` and `exact.forget_seen` (first_seen/logic/).
 
-A call hashes its keys, and claims them at a coordinator in the name of its claimant.
+A call hashes its keys, and claims them at a coordinator in the name of its caller.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, claimant, named_claimant
+from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller, named_caller
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX
 from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_INDEX_BYTES
 from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, AddKeys, KeysAdded
@@ -62,7 +62,7 @@ class Call(NamedTuple):
 
     name: bytes
     digests: list[bytes]
-    claimant: bytes
+    caller: bytes
     run: object  # equal for a call and its repetition
 
 
@@ -70,11 +70,11 @@ def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> Call:
     digests, name = digests_of(keys), checked_text("name", name)
     if call_id is not None:
         call_id = checked_text("call_id", call_id)
-        return Call(name, digests, named_claimant(call_id), call_id)
+        return Call(name, digests, named_caller(call_id), call_id)
     run, call = current_run(), runtime.random_bytes(CALL_BYTES)
     task, attempt, worker = run or (runtime.random_bytes(CALL_BYTES), 0, b"")
     process = blake2b(worker, digest_size=PROCESS_BYTES).digest()
-    return Call(name, digests, claimant(task, attempt, process, call), run)
+    return Call(name, digests, caller(task, attempt, process, call), run)
 
 
 def checked_text(argument: str, given: Any) -> bytes:
@@ -134,31 +134,31 @@ def _digest(key: Any) -> bytes:
 
 
 class Unfinished:
-    """The claimants of recently failed calls, so that a repetition gets the keys they claimed."""
+    """The callers of recently failed calls, so that a repetition gets the keys they claimed."""
 
     def __init__(self) -> None:
-        self._claimants: dict[object, list[bytes]] = {}  # several equal calls may have failed
+        self._callers: dict[object, list[bytes]] = {}  # several equal calls may have failed
         self._count = 0
 
     def resume(self, call: Call) -> Call:
         signature = _signature(call) if self._count else None
-        if signature not in self._claimants:
+        if signature not in self._callers:
             return call
-        return call._replace(claimant=self._take(signature))
+        return call._replace(caller=self._take(signature))
 
     def remember(self, call: Call) -> None:
-        if isinstance(call.run, bytes):  # a call_id gives the same claimant anyway
+        if isinstance(call.run, bytes):  # a call_id gives the same caller anyway
             return
-        self._claimants.setdefault(_signature(call), []).append(call.claimant)
+        self._callers.setdefault(_signature(call), []).append(call.caller)
         self._count += 1
         if self._count > MAX_UNFINISHED:
-            self._take(next(iter(self._claimants)))
+            self._take(next(iter(self._callers)))
             warn(FORGOTTEN_CALLS)
 
     def _take(self, signature: object) -> bytes:
-        earlier = self._claimants[signature].pop(0)
-        if not self._claimants[signature]:
-            del self._claimants[signature]
+        earlier = self._callers[signature].pop(0)
+        if not self._callers[signature]:
+            del self._callers[signature]
         self._count -= 1
         return earlier
 
@@ -182,14 +182,14 @@ class SeenSet:
             )
         self._session, self._budget = session, budget
         self._stored = StoredSet(exact, name, self._budget)
-        self._may_have_claimed = False
+        self._may_have_added = False
 
     async def first_seen(self, call: Call, usual_s: float) -> list[bool]:
         distinct = list(dict.fromkeys(call.digests))
         try:
-            flags = await self._claim_in_current_set(call.claimant, distinct, usual_s)
+            flags = await self._add_to_current_set(call.caller, distinct, usual_s)
         except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
-            if not self._may_have_claimed or _is_damage(error):
+            if not self._may_have_added or _is_damage(error):
                 raise
             if error.retryable:
                 cause = str(error).partition("; ")[0]  # its advice would deny the claim
@@ -204,14 +204,14 @@ class SeenSet:
     async def forget(self) -> None:
         await self._stored.forget()
 
-    async def _claim_in_current_set(
-        self, claimant: bytes, digests: list[bytes], usual_s: float
+    async def _add_to_current_set(
+        self, caller: bytes, digests: list[bytes], usual_s: float
     ) -> bytes:
         stored, was_forgotten = self._stored, False
         while True:
             id_ = await stored.open()
             try:
-                flags = await self._claim_all(id_, claimant, digests, usual_s)
+                flags = await self._add_all(id_, caller, digests, usual_s)
             except BadRequestError as error:
                 if not _is_damage(error):
                     raise
@@ -226,19 +226,19 @@ class SeenSet:
                     return flags
             was_forgotten = True
 
-    async def _claim_all(
-        self, id_: ExactFound, claimant: bytes, digests: list[bytes], usual_s: float
+    async def _add_all(
+        self, id_: ExactFound, caller: bytes, digests: list[bytes], usual_s: float
     ) -> bytes:
         step = min(MAX_DIGESTS, digests_that_fit(self._session.settings.limits.value_bytes))
         flags = []
         for at in range(0, len(digests), step):
             some = b"".join(digests[at : at + step])
-            request = AddKeys(self._stored.log_of(id_), id_.version, claimant, some)
+            request = AddKeys(self._stored.log_of(id_), id_.version, caller, some)
             with self._budget.step() as left_s:
-                flags.append(await self._claim(request, left_s, usual_s))
+                flags.append(await self._add_keys(request, left_s, usual_s))
         return b"".join(flags)
 
-    async def _claim(self, request: AddKeys, left_s: float | None, usual_s: float) -> bytes:
+    async def _add_keys(self, request: AddKeys, left_s: float | None, usual_s: float) -> bytes:
         ends_at = runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
         problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
@@ -248,7 +248,7 @@ class SeenSet:
             )
             if isinstance(reply, KeysAdded):
                 if reply.flags is not None:
-                    self._may_have_claimed |= any(reply.flags)
+                    self._may_have_added |= any(reply.flags)
                     return reply.flags
                 problem = "the coordinator is still loading the keys that were seen so far"
                 if left_s is None:
@@ -257,7 +257,7 @@ class SeenSet:
             if channel is not None and isinstance(reply, Refused):
                 problem = reply.text or NO_MAJORITY
                 self._on_refused(channel, reply, too_old)
-            self._may_have_claimed |= channel not in (None, *too_old)
+            self._may_have_added |= channel not in (None, *too_old)
             await asyncio.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
 

@@ -92,11 +92,11 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
 
 def unseen_rows(rows: pa.Table, way: ConnectArguments, call: Call) -> pa.Table:
     """Keep the rows whose keys belong to `call`, which claims those that are new."""
-    flags = asyncio.run(_claim(way, call._replace(digests=rows[DIGEST].to_pylist())))
+    flags = asyncio.run(_add_keys(way, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 
 
-async def _claim(way: ConnectArguments, call: Call) -> list[bool]:
+async def _add_keys(way: ConnectArguments, call: Call) -> list[bool]:
     client = await open_async(way)
     try:
         return await retried(

@@ -11,11 +11,16 @@ from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.checksummed_log import ChecksummedLog, Effect, ReadSeal, WriteSeal
-from dynamo_ray.first_seen.logic.keys import SEAL
+from dynamo_ray.first_seen.logic.checksummed_log import (
+    ChecksummedLog,
+    Effect,
+    ReadChecksum,
+    WriteChecksum,
+)
+from dynamo_ray.first_seen.logic.keys import CHECKSUM
 from dynamo_ray.first_seen.logic.log import Append, Read
 from dynamo_ray.first_seen.logic.messages import AddKeys
-from dynamo_ray.first_seen.logic.segments import Claim, segment_key
+from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.process import runtime
 
 T = TypeVar("T")
@@ -27,7 +32,7 @@ SHARE = 0.8  # of a claim's time-out, after which it is answered; the rest is fo
 EVICT_S = 5.0
 
 
-class ClaimRequests:
+class FirstSeenRequests:
     def __init__(self, ask: Ask, settings: Settings) -> None:
         self.cache = LogCache(settings.limits.value_bytes)
         self._ask = ask
@@ -41,8 +46,8 @@ class ClaimRequests:
         now = runtime.monotonic()
         log = self.cache.use((message.log, message.version), now)
         deadline = now + SHARE * min(expires - now, self._times.timeout_max_s)
-        claim = Claim(message.claimant, message.digests)
-        self._after_event(log, log.on_claim(answer, claim, deadline))
+        entry = Entry(message.caller, message.digests)
+        self._after_event(log, log.on_add_keys(answer, entry, deadline))
 
     def on_tick(self, now: float) -> None:
         if self._busy:
@@ -77,15 +82,17 @@ class ClaimRequests:
             if isinstance(effect, Read):
                 keys = [segment_key(log.prefix, effect.first + n) for n in range(effect.count)]
                 self._get(log, keys, lambda done: log.on_read(list(done.values)))
-            elif isinstance(effect, ReadSeal):
-                keys = [log.prefix + SEAL]
-                self._get(log, keys, lambda got: log.on_seal_read(got.values[0], got.versions[0]))
+            elif isinstance(effect, ReadChecksum):
+                keys = [log.prefix + CHECKSUM]
+                self._get(
+                    log, keys, lambda got: log.on_checksum_read(got.values[0], got.versions[0])
+                )
             elif isinstance(effect, Append):
                 row = segment_key(log.prefix, effect.number), effect.segment, 0
                 self._put(log, row, lambda new: log.on_appended(new is not None), log.on_failed)
-            elif isinstance(effect, WriteSeal):
-                row = log.prefix + SEAL, effect.seal, effect.version
-                self._put(log, row, log.on_seal_written, log.on_seal_failed)
+            elif isinstance(effect, WriteChecksum):
+                row = log.prefix + CHECKSUM, effect.record, effect.version
+                self._put(log, row, log.on_checksum_written, log.on_checksum_failed)
             else:
                 effect.to(effect.message)
 

@@ -16,8 +16,13 @@ from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.errors import BadRequestError, ConditionFailedError
 from dynamo_ray.first_seen.logic import keys
-from dynamo_ray.first_seen.logic.checksums import decode_seal, empty_seal, encode_seal, first_seal
-from dynamo_ray.first_seen.logic.keys import SEAL, VOID
+from dynamo_ray.first_seen.logic.checksums import (
+    decode_record,
+    empty_record,
+    encode_record,
+    first_record,
+)
+from dynamo_ray.first_seen.logic.keys import CHECKSUM, VOID
 from dynamo_ray.first_seen.logic.log import DAMAGED
 from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT, segment_key
 from dynamo_ray.first_seen.ray_task import warn
@@ -63,18 +68,18 @@ class StoredSet:
         restore and `accept-loss` make the id's version jump.
         """
         log = self.log_of(id_)
-        stored = await self._get(log + SEAL)
+        stored = await self._get(log + CHECKSUM)
         if stored.value is None:
-            seal = None if keys.needs_seal(log) else empty_seal(log)
+            record = None if keys.needs_checksum(log) else empty_record(log)
         else:
-            seal = decode_seal(log, stored.value)
-        if seal is None or id_.version < seal.id_version + VERSION_GAP:
+            record = decode_record(log, stored.value)
+        if record is None or id_.version < record.id_version + VERSION_GAP:
             return False
         name = self._name.decode(errors="backslashreplace")
         warn(ROLLED_BACK.format(name))
-        empty = encode_seal(log, empty_seal(log)._replace(id_version=id_.version))
+        empty = encode_record(log, empty_record(log)._replace(id_version=id_.version))
         with suppress(ConditionFailedError):
-            await self._put(log + SEAL, empty, stored.version)
+            await self._put(log + CHECKSUM, empty, stored.version)
         return True
 
     async def forget(self) -> None:
@@ -100,7 +105,7 @@ class StoredSet:
             log = self.log_of(id_)
             if not keys.is_id(id_.value):
                 return True
-            if keys.needs_seal(log) or (await self._get(log + SEAL)).value is not None:
+            if keys.needs_checksum(log) or (await self._get(log + CHECKSUM)).value is not None:
                 return False
         async for log in self._each_log():
             if log != self.log_of(id_) and await self._has_lost_its_id(log):
@@ -110,30 +115,36 @@ class StoredSet:
     async def _has_lost_its_id(self, log: bytes) -> bool:
         # The reads follow the life of a log, so that it cannot be made and forgotten in between.
         return (
-            await self._has_claims(log)
+            await self._has_keys(log)
             and log != self.log_of(await self._get(self._id_key))
             and (await self._get(log + VOID)).value is None
-            and await self._has_claims(log)
+            and await self._has_keys(log)
         )
 
-    async def _has_claims(self, log: bytes) -> bool:
-        if (await self._get(log + SEAL)).value not in (None, encode_seal(log, first_seal(log))):
+    async def _has_keys(self, log: bytes) -> bool:
+        if (await self._get(log + CHECKSUM)).value not in (
+            None,
+            encode_record(log, first_record(log)),
+        ):
             return True
         # A call that overlaps forgetting can leave segments behind, but not the first one.
-        for number in (0, 1) if keys.needs_seal(log) else (0,):
+        for number in (0, 1) if keys.needs_checksum(log) else (0,):
             if (await self._get(segment_key(log, number))).value is None:
                 return False
         return True
 
     async def _is_being_created(self, log: bytes) -> bool:
-        is_bare = {*await self._list(log, None, 3)} <= {segment_key(log, 0), log + SEAL}
-        return is_bare and not await self._has_claims(log)
+        is_bare = {*await self._list(log, None, 3)} <= {segment_key(log, 0), log + CHECKSUM}
+        return is_bare and not await self._has_keys(log)
 
     async def _create(self) -> ExactFound | None:
         """Create the set and return its id, or None if another call was faster."""
         id_ = keys.new_id(runtime.random_bytes(keys.ID_BYTES))
         log = self.log_of(ExactFound(id_, 0))
-        first = {segment_key(log, 0): FIRST_SEGMENT, log + SEAL: encode_seal(log, first_seal(log))}
+        first = {
+            segment_key(log, 0): FIRST_SEGMENT,
+            log + CHECKSUM: encode_record(log, first_record(log)),
+        }
         for key, value in first.items():
             await self._put(key, value, 0)
         with suppress(ConditionFailedError):

@@ -72,7 +72,7 @@ def position_of(head: Head) -> Position:
     return Position(head.value_area, head.epoch, head.entry_count, head.is_empty)
 
 
-def refusal(head: Head, run_id: str, seen: Position | None, has_claimed: bool) -> Refusal | None:
+def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
     """Return why the run may not commit on top of `head`, or None if it may.
 
     `seen` is the position at which the run read or claimed the thread. It is None for a caller
@@ -80,9 +80,9 @@ def refusal(head: Head, run_id: str, seen: Position | None, has_claimed: bool) -
     """
     if head.writer == run_id or seen is None:
         return None
-    if not has_claimed and (seen == position_of(head) or (seen.is_empty and head.is_empty)):
+    if not has_acquired and (seen == position_of(head) or (seen.is_empty and head.is_empty)):
         return None
-    has_existed = has_claimed or not seen.is_empty
+    has_existed = has_acquired or not seen.is_empty
     is_gone = has_existed and head.value_area != seen.value_area
     return Refusal.DELETED if is_gone else Refusal.CONTINUED
 
@@ -97,7 +97,7 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
     )
 
 
-def claim(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
+def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
     """Begin the run's epoch. This also cancels a prune or a copy, which may have died."""
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s

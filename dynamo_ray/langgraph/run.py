@@ -69,7 +69,7 @@ class Run:
         self._stop_heartbeat: Callable[[], object] | None = None
         self._state: State | None = None
         self._seen: Position | None = None
-        self._has_claimed = self._has_cleaned_up = False
+        self._has_acquired = self._has_cleaned_up = False
         self._has_delta_channels = False
         self._failure: DynamoError | None = None
         # By namespace: the id of the latest checkpoint, its channels' versions, and their values.
@@ -252,7 +252,7 @@ class Run:
         """Commit the first entries of the queue."""
         if self._state is None:
             self._state = await self.thread.read()
-        if self._yields_to_rival and not self._has_claimed:
+        if self._yields_to_rival and not self._has_acquired:
             if await heartbeat.is_alive(self.thread, self._rival):
                 raise ThreadMovedOnError(self.thread.id, Refusal.ANSWERED.value)
         with self._mutex:
@@ -293,18 +293,18 @@ class Run:
 
     async def _attempt(self, state: State, drafts: list[Entry]) -> tuple[State, list[Entry]]:
         """Try one commit. Return the thread's new state, and the entries that were stored."""
-        appended = paging.append(self._claimed(state.head), await self._placed(state.head, drafts))
+        appended = paging.append(self._acquired(state.head), await self._placed(state.head, drafts))
         if appended.values and not (state.head.writer == self._id and state.head.has_large_values):
             # The head must say that this run may leave pieces behind before it writes any.
             state = await self.thread.commit(
-                state, lambda head: self._claimed(head)._replace(has_large_values=True)
+                state, lambda head: self._acquired(head)._replace(has_large_values=True)
             )
-            self._note_claim(state.head)
+            self._note_acquired(state.head)
             return state, []
 
         def change(head: Head) -> Head:
             grown = appended.head
-            return self._claimed(head)._replace(
+            return self._acquired(head)._replace(
                 entries=(*head.entries, *appended.entries),
                 entry_count=grown.entry_count,
                 value_count=grown.value_count,
@@ -312,7 +312,7 @@ class Run:
             )
 
         state = await self.thread.commit(state, change, appended.values)
-        self._note_claim(state.head)
+        self._note_acquired(state.head)
         if state.head.writer != self._id or state.head.entry_count != appended.head.entry_count:
             return state, []
         with self._mutex:
@@ -333,26 +333,26 @@ class Run:
         is_next = ordering.is_next(first, latest, stored)
         return [first._replace(is_unordered=not is_next), *drafts[1:]]
 
-    def _claimed(self, head: Head) -> Head:
+    def _acquired(self, head: Head) -> Head:
         if head.writer == self._id:
             return head
         token = "" if self._turn is None else self._turn.token
-        return admission.claim(head, self._id, token, self.thread.ttl_s)
+        return admission.acquire(head, self._id, token, self.thread.ttl_s)
 
-    def _note_claim(self, head: Head) -> None:
+    def _note_acquired(self, head: Head) -> None:
         if head.writer == self._id and self._seen is not None:
-            self._has_claimed, self._seen = True, position_of(head)
+            self._has_acquired, self._seen = True, position_of(head)
 
     async def _admit(self, head: Head, drafts: list[Entry], is_direct: bool) -> None:
         await self.check_turn(head)
-        reason = admission.refusal(head, self._id, self._seen, self._has_claimed)
+        reason = admission.refusal(head, self._id, self._seen, self._has_acquired)
         if reason is Refusal.CONTINUED or (reason is None and self._is_overtaken):
             self._is_overtaken = True
             is_safe = is_direct and await self._need_no_latest_state(head, drafts)
             reason = None if is_safe else Refusal.CONTINUED
         if reason is None and not await self._parents_exist(head, drafts):
             reason = Refusal.PRUNED
-        if reason is Refusal.CONTINUED and self._has_claimed and _is_local(head.writer):
+        if reason is Refusal.CONTINUED and self._has_acquired and _is_local(head.writer):
             reason = Refusal.BESIDE
         if reason is not None:
             raise ThreadMovedOnError(self.thread.id, reason.value)

@@ -103,7 +103,7 @@ class Plan:
     burst_share: float = 0.0
     """How often a client of shared values makes several calls at once, which it can combine."""
     siblings: int = Limits().siblings
-    fold_period: int = policy.FOLD_PERIOD
+    compaction_period: int = policy.COMPACTION_PERIOD
     small_bytes: int = policy.SMALL_BYTES
     first_seen_clients: int = 0
     first_seen_damage: bool = False
@@ -220,7 +220,7 @@ def draw_shared_plan(world: World) -> Plan:
         sibling_bytes=Limits().sibling_bytes,
         # Short runs would otherwise never reach the limit, fold an addition, or skip a fold.
         siblings=rng.choice((3, 6, Limits().siblings)),
-        fold_period=rng.choice((3, 7, policy.FOLD_PERIOD)),
+        compaction_period=rng.choice((3, 7, policy.COMPACTION_PERIOD)),
         small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
         burst_share=rng.choice((0.0, 0.2, 0.4)),
         faults=plan.faults | {"point"},

@@ -16,6 +16,6 @@ def copies():
 @pytest.fixture(params=["folds", "small changes"])
 def either_way(request, monkeypatch):
     """Run a test with every change written as a fold, and again with none."""
-    folds = request.param == "folds"
-    monkeypatch.setattr(policy, "FOLD_PERIOD", 1 if folds else 1 << 30)
-    monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if folds else -1)
+    compactions = request.param == "folds"
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 if compactions else 1 << 30)
+    monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if compactions else -1)

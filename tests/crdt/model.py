@@ -25,7 +25,7 @@ from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.crdt.contents import shared_contents
 from dynamo_ray.crdt.key import CrdtKey
-from dynamo_ray.crdt.logic.header import fold_notice
+from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
 
 KEY, SEAL = b"key", bytes(CLOCK_AT)
@@ -37,7 +37,7 @@ class Put(NamedTuple):
     put_id: bytes
     payload: bytes
     context: bytes
-    is_fold: bool
+    is_compaction: bool
 
     @property
     def is_reservation(self):
@@ -45,7 +45,7 @@ class Put(NamedTuple):
 
     @property
     def is_notice(self):
-        return self.payload in map(fold_notice, Kind)
+        return self.payload in map(compaction_notice, Kind)
 
 
 @types.coroutine
@@ -67,12 +67,12 @@ class SteppedClient:
     async def get(self, key, timeout_s):
         return await _send(GET)
 
-    async def put(self, key, payload, context, is_fold=False, **_):
+    async def put(self, key, payload, context, is_compaction=False, **_):
         clock = context[CLOCK_AT:] or version.EMPTY_CLOCK
-        return await _send(Put(next(self._ids).to_bytes(16), payload, clock, is_fold))
+        return await _send(Put(next(self._ids).to_bytes(16), payload, clock, is_compaction))
 
     async def _write_back(self, key, payload, found, *_):
-        return await self.put(key, payload, found.context, is_fold=True)
+        return await self.put(key, payload, found.context, is_compaction=True)
 
     async def _lock(self, key, budget):
         return None

@@ -15,7 +15,7 @@ UNREADABLE = {
 }
 
 
-def unfolded_set(client: Client, key: str) -> None:
+def uncompacted_set(client: Client, key: str) -> None:
     """Write a set of bread, milk and tea that has several siblings, and once had eggs."""
     cart = client.shared_set(key)
     cart.update(["milk", "eggs"])

@@ -12,7 +12,7 @@ from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
 from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.crdt.encoding import decode
-from tests.crdt.samples import UNREADABLE, unfolded_set
+from tests.crdt.samples import UNREADABLE, uncompacted_set
 from tests.support.loopback import Threaded
 
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
@@ -29,7 +29,7 @@ def cluster(tmp_path_factory):
 @pytest.fixture(scope="module")
 def client(cluster):
     with client_at(cluster.address, cluster.cluster.token, w=3) as client:
-        unfolded_set(client, "good/cart")
+        uncompacted_set(client, "good/cart")
         client.shared_dict("good/user").update(name="Ada", tags={1, "a"})
         client.shared_flag("good/flag").set()
         client.put("good/plain", b"7")
@@ -96,7 +96,7 @@ def test_row_of_a_folded_value_says_nothing_about_its_keys_clock(cluster, client
 
 @pytest.mark.parametrize("bad", UNREADABLE)
 def test_unreadable_value_is_passed_through_and_can_be_copied(cluster, client, bad):
-    unfolded_set(client, f"{bad}/several")
+    uncompacted_set(client, f"{bad}/several")
     client.put(f"{bad}/several", UNREADABLE[bad], CONCURRENT)
     client.put(f"{bad}/one", UNREADABLE[bad])
     stored = client.get(f"{bad}/several").values

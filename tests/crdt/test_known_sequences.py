@@ -60,10 +60,10 @@ def test_assignment_wins_over_a_removal_that_has_not_read_it(copies, either_way)
 def shown_after(changes, monkeypatch):
     """Return what the small changes show in every order, having checked that folds agree."""
     whole, small = Copies(), Copies()
-    monkeypatch.setattr(policy, "FOLD_PERIOD", 1)
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1)
     for change in changes(whole.dict):
         whole.run(change)
-    monkeypatch.setattr(policy, "FOLD_PERIOD", 1 << 30)
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 << 30)
     monkeypatch.setattr(policy, "SMALL_BYTES", -1)
     for change in changes(small.dict):
         small.run(change)

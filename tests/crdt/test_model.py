@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dynamo_ray.core.versions.version import Kind
-from dynamo_ray.crdt.logic import folding, policy
+from dynamo_ray.crdt.logic import compaction, policy
 from tests.crdt.model import GET, NODES, Call, Copies
 
 STEPS = 90
@@ -80,10 +80,12 @@ class History:
     def write(self, call):
         put, (first, second) = call.request, self.rng.sample(NODES, 2)
         events = set() if put.is_reservation or put.is_notice else call.change
-        events = frozenset(events | call.read if put.is_fold else events)
+        events = frozenset(events | call.read if put.is_compaction else events)
         result = self.mint(put, events, first, again=False)
         if self.rng.random() < 0.4:
-            kind = "reservation" if put.is_reservation else "fold" if put.is_fold else "change"
+            kind = (
+                "reservation" if put.is_reservation else "fold" if put.is_compaction else "change"
+            )
             kind = "notice" if put.is_notice else kind
             self.counts[f"{kind} minted twice"] += 1
             if self.rng.random() < 0.5:
@@ -152,9 +154,9 @@ def additions(events, *unless):
 def run_histories(monkeypatch, seeds, thins=False):
     counts = Counter()
     for name in ("_forgettable", "_surplus_repeats"):
-        monkeypatch.setattr(folding, name, counting(getattr(folding, name), name, counts))
+        monkeypatch.setattr(compaction, name, counting(getattr(compaction, name), name, counts))
     for seed in seeds:
-        monkeypatch.setattr(policy, "FOLD_PERIOD", (1, 3, 61)[seed % 3])
+        monkeypatch.setattr(policy, "COMPACTION_PERIOD", (1, 3, 61)[seed % 3])
         monkeypatch.setattr(policy, "SMALL_BYTES", (0, 250, 4096, 4096)[seed % 4])
         try:
             counts.update(History(seed, thins).run())
@@ -181,7 +183,7 @@ def test_every_copy_shows_what_an_observed_remove_set_says(monkeypatch, seeds):
 
 
 def test_thinning_loses_no_addition_that_began_after_the_last_removal(monkeypatch, seeds):
-    monkeypatch.setattr(folding, "SPARE_REPEATS", 0)
+    monkeypatch.setattr(compaction, "SPARE_REPEATS", 0)
     counts = run_histories(monkeypatch, range(2 * len(seeds)), thins=True)
     assert counts["_surplus_repeats"] >= len(seeds) // 4, counts
 
@@ -198,6 +200,6 @@ def forget_without_pruning(merged, values, in_clock):
     ],
 )
 def test_histories_notice_a_mistake_in_the_fold(monkeypatch, name, mistake, symptom):
-    monkeypatch.setattr(folding, name, mistake)
+    monkeypatch.setattr(compaction, name, mistake)
     with pytest.raises(AssertionError, match=symptom):
         run_histories(monkeypatch, range(200))

@@ -50,7 +50,7 @@ def test_removal_without_a_match_succeeds_if_its_fold_is_too_large(copies):
     copies.run(copies.set.add("milk"))
     call = Call(copies.set.discard("absent"))
     copies.step(call, 0)
-    assert call.request.is_fold
+    assert call.request.is_compaction
     call.answer(ValueTooLargeError(10, 20))
     assert call.request is None
 

@@ -14,8 +14,8 @@ from dynamo_ray.client.results import state_of
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic import policy
-from dynamo_ray.crdt.logic.folding import fold
-from dynamo_ray.crdt.logic.header import fold_notice
+from dynamo_ray.crdt.logic.compaction import compact
+from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
 from dynamo_ray.process import runtime
 from tests.support.loopback import Loopback, run
@@ -77,16 +77,18 @@ async def test_addition_reads_nothing(cluster, client):
 async def test_additions_succeed_without_a_read_quorum(cluster, client):
     await cluster.kill_node("n1")
     await cluster.kill_node("n2")
-    for item in range(2 * policy.FOLD_PERIOD):
+    for item in range(2 * policy.COMPACTION_PERIOD):
         await client.with_options(w=1).shared_set("set").add(item)
-    assert len(await client.with_options(r=1).shared_set("set").read()) == 2 * policy.FOLD_PERIOD
+    assert (
+        len(await client.with_options(r=1).shared_set("set").read()) == 2 * policy.COMPACTION_PERIOD
+    )
 
 
 @on_cluster()
 async def test_additions_alone_keep_the_siblings_few(cluster, client):
     for item in range(200):
         await client.shared_set("set").add(item)
-        assert len((await client.get("set")).siblings) <= 2 * policy.FOLD_PERIOD
+        assert len((await client.get("set")).siblings) <= 2 * policy.COMPACTION_PERIOD
     assert await client.shared_set("set").read() == set(range(200))
 
 
@@ -99,7 +101,7 @@ async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster,
     assert await client.shared_set("set").read() == set(range(50))
 
 
-def slow_folds(monkeypatch, seconds):
+def slow_compactions(monkeypatch, seconds):
     """Delay the put of each fold. Return the list of how many were under way as each one began."""
     _write_back, running, counts = AsyncClient._write_back, [], []
 
@@ -133,30 +135,32 @@ LARGE = "x" * 2 * policy.SMALL_BYTES
 @on_cluster()
 async def test_one_of_twenty_adding_clients_folds_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").add(LARGE)
-    folds = slow_folds(monkeypatch, 3)  # long enough for the others to use up the siblings
+    compactions = slow_compactions(
+        monkeypatch, 3
+    )  # long enough for the others to use up the siblings
     await twenty_writers(cluster, lambda one, n: one.shared_set("set").add(n), 20)
-    assert set(folds) == {1}
+    assert set(compactions) == {1}
     assert await client.shared_set("set").read() == {LARGE, *range(400)}
 
 
 @on_cluster()
 async def test_one_of_twenty_removing_clients_folds_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").update([LARGE, *range(160)])
-    folds = slow_folds(monkeypatch, 0.1)
+    compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_set("set").discard(n), 8)
-    assert set(folds) == {1}
+    assert set(compactions) == {1}
     assert await client.shared_set("set").read() == {LARGE}
 
 
 @on_cluster()
 async def test_one_of_twenty_assigning_clients_folds_a_large_dict(cluster, client, monkeypatch):
     await client.shared_dict("dict").update(large=LARGE)
-    folds = slow_folds(monkeypatch, 0.1)
+    compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_dict("dict").update({str(n): n}), 8)
-    assert set(folds) == {1}
+    assert set(compactions) == {1}
     assert len(await client.shared_dict("dict").read()) == 161
     # The notices of the clients that did not fold have left no gaps between the names seen.
-    await client.shared_dict("dict", ttl_s=1000).update(folded=True)
+    await client.shared_dict("dict", ttl_s=1000).update(compacted=True)
     value = decode((await client.get("dict")).value)
     assert {len(part.seen) for part in value.parts.values()} == {1}
 
@@ -171,7 +175,7 @@ async def expiries_s(client, key):
 async def test_twenty_clients_share_the_folds_that_renew_a_lifetime(cluster, client, monkeypatch):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
     await asyncio.sleep(2)
-    folds = slow_folds(monkeypatch, 0.1)
+    compactions = slow_compactions(monkeypatch, 0.1)
 
     async def change(one, number):
         items, began = one.shared_set("set", ttl_s=8), runtime.monotonic()
@@ -179,7 +183,7 @@ async def test_twenty_clients_share_the_folds_that_renew_a_lifetime(cluster, cli
         assert max(await expiries_s(one, "set")) >= 8 - (runtime.monotonic() - began) - 0.002
 
     await twenty_writers(cluster, change, 3)
-    assert set(folds) == {1} and len(folds) <= 15
+    assert set(compactions) == {1} and len(compactions) <= 15
     await asyncio.sleep(7)
     assert await client.shared_set("set").read() == {LARGE, *range(1, 60, 2), *range(-60, 0, 2)}
     await asyncio.sleep(2)
@@ -190,9 +194,9 @@ async def test_twenty_clients_share_the_folds_that_renew_a_lifetime(cluster, cli
 async def test_twenty_removing_clients_keep_a_lifetime(cluster, client, monkeypatch):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(40)])
     expiry_ms = (await client.get("set")).expiry_ms
-    folds = slow_folds(monkeypatch, 0.1)
+    compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_set("set").remove(n), 2)
-    assert set(folds) == {1}
+    assert set(compactions) == {1}
     assert await client.shared_set("set").read() == {LARGE}
     assert {one.expiry_ms for one in state_of(await client.get("set")).versions} == {expiry_ms}
 
@@ -202,7 +206,7 @@ async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, clie
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
     await items.add(LARGE)
     await asyncio.sleep(4)
-    slow_folds(monkeypatch, 0.5)
+    slow_compactions(monkeypatch, 0.5)
     clearing = asyncio.ensure_future(other.shared_set("set").clear())
     await asyncio.sleep(0.2)
     await asyncio.gather(items.add(1), clearing)
@@ -216,7 +220,7 @@ async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(clu
         items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)
         await items.add(LARGE)
         await asyncio.sleep(0.8 * ttl_s)
-        await client.put(key, fold_notice(Kind.SET), CONCURRENT, ttl_s=ttl_s)
+        await client.put(key, compaction_notice(Kind.SET), CONCURRENT, ttl_s=ttl_s)
         began = runtime.monotonic()
         await items.add(1)
         assert runtime.monotonic() - began < 0.2 * ttl_s
@@ -228,11 +232,13 @@ async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(clu
 async def test_change_does_not_rely_on_a_fold_without_a_receipt(cluster, client, monkeypatch):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
     await items.add(LARGE)
-    await other.put("set", fold_notice(Kind.SET), CONCURRENT, ttl_s=8)
+    await other.put("set", compaction_notice(Kind.SET), CONCURRENT, ttl_s=8)
     adding = asyncio.ensure_future(items.add(1))
     await asyncio.sleep(0.5)
     found = await other.get("set")
-    await other.put("set", encode(fold(Kind.SET, state_of(found), decode)), found.context, ttl_s=5)
+    await other.put(
+        "set", encode(compact(Kind.SET, state_of(found), decode)), found.context, ttl_s=5
+    )
     await adding
     assert await expiries_s(client, "set") == [pytest.approx(8, abs=0.1)]
 
@@ -241,7 +247,7 @@ async def test_change_does_not_rely_on_a_fold_without_a_receipt(cluster, client,
 async def test_change_that_is_written_but_not_renewed_has_an_unknown_outcome(cluster, client):
     items = client.shared_set("set", ttl_s=8)
     await items.add(LARGE)
-    await client.put("set", fold_notice(Kind.SET), CONCURRENT, ttl_s=8)
+    await client.put("set", compaction_notice(Kind.SET), CONCURRENT, ttl_s=8)
     adding = asyncio.ensure_future(items.add(1))
     await asyncio.sleep(0.5)
     await cluster.kill_node("n1")
@@ -270,12 +276,12 @@ async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluste
 @on_cluster()
 async def test_additions_go_on_after_a_client_died_while_folding(cluster, client):
     await client.shared_set("set").add(LARGE)
-    await client.put("set", fold_notice(Kind.SET), CONCURRENT)
+    await client.put("set", compaction_notice(Kind.SET), CONCURRENT)
     hasty = client.with_options(timeout_s=2).shared_set("set")
     for number in range(270):
         await hasty.add(number)
     assert await hasty.read() == {LARGE, *range(270)}
-    assert len((await client.get("set")).siblings) < policy.FOLD_SIBLINGS
+    assert len((await client.get("set")).siblings) < policy.COMPACTION_SIBLINGS
 
 
 @on_cluster()
@@ -370,7 +376,7 @@ async def test_addition_whose_fold_may_be_applied_is_not_reported_as_failed(
         monkeypatch.setattr(AsyncClient, "put", refuse)
         raise OperationTimeoutError(2, 1, True)
 
-    monkeypatch.setattr(policy, "FOLD_PERIOD", 1)
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1)
     monkeypatch.setattr(AsyncClient, "_write_back", time_out)
     with pytest.raises(OperationTimeoutError, match="may have been applied"):
         await client.shared_set("set").add("a")

@@ -31,7 +31,7 @@ class Placeholder:
 def count_rows(machines, store, folder):
     claim = datasets.unseen_rows
 
-    def claim_and_note(*arguments):
+    def add_and_note(*arguments):
         rows = claim(*arguments)
         with open(f"{folder}/claims", "a") as claims:
             claims.write("+")
@@ -41,7 +41,7 @@ def count_rows(machines, store, folder):
         with open(f"{folder}/claims", "a+") as file:
             return file.tell()
 
-    datasets.unseen_rows = claim_and_note
+    datasets.unseen_rows = add_and_note
     rows = dynamo_ray.drop_seen(ray.data.range(ROWS), store.name, column="id")
     placeholder = Placeholder.remote()
     ray.get(placeholder.ready.remote(), timeout=60)

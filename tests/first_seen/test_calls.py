@@ -27,7 +27,7 @@ from dynamo_ray.core.messages.exact import End, ExactDone
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.first_seen import client as first_seen
-from dynamo_ray.first_seen.logic.keys import SEAL
+from dynamo_ray.first_seen.logic.keys import CHECKSUM
 from dynamo_ray.first_seen.logic.messages import AddKeys
 from tests.support.loopback import Loopback, run
 
@@ -214,9 +214,9 @@ def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatc
 
 
 def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, monkeypatch):
-    def refuse_first_seal(server, refused):
+    def refuse_first_record(server, refused):
         def ask(message, expires, answer):
-            if message.values[0] is None or not message.keys[0].endswith(SEAL) or refused:
+            if message.values[0] is None or not message.keys[0].endswith(CHECKSUM) or refused:
                 server.ask(message, expires, answer)
             else:
                 refused.append(Failure(0, Code.NO_MEMORY, 2, 0))
@@ -227,7 +227,7 @@ def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, mon
     async def scenario(cluster, exact):
         refused = []
         for server in cluster.coordinators.values():
-            refuse_first_seal(server, refused)
+            refuse_first_record(server, refused)
         assert await exact.first_seen(["a"]) == [True] and refused
 
     on_cluster(tmp_path, scenario)

@@ -11,8 +11,8 @@ from dynamo_ray import BadRequestError
 from dynamo_ray.first_seen import stored_sets
 from dynamo_ray.first_seen.logic import keys, segments
 from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.checksums import decode_seal
-from dynamo_ray.first_seen.logic.segments import Claim, segment_key
+from dynamo_ray.first_seen.logic.checksums import decode_record
+from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from tests.first_seen.test_calls import first_seen, on_cluster, stored_keys
 
 KEYS = ["a", "b", "c"]
@@ -28,7 +28,7 @@ CHANGES = {
 
 def drop_caches(cluster):
     for server in cluster.coordinators.values():
-        server.claims.cache = LogCache(2**20)
+        server.entries.cache = LogCache(2**20)
 
 
 async def filled(exact, name="default"):
@@ -43,8 +43,8 @@ async def log_of_an_earlier_release(exact, numbers):
     log = keys.logs_of(b"default") + b"0123456789abcdef:"
     await exact.put(keys.ID_PREFIX + b"default", b"0123456789abcdef")
     for number in numbers:
-        claim = Claim(bytes(24), *first_seen.digests_of([number]))
-        await exact.put(segment_key(log, number), segments.encode([claim]))
+        entry = Entry(bytes(24), *first_seen.digests_of([number]))
+        await exact.put(segment_key(log, number), segments.encode([entry]))
     return log
 
 
@@ -88,12 +88,12 @@ def test_loss_of_several_keys_is_reported_and_forgetting_clears_it(tmp_path):
 def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["x"])
-        outdated = {server: server.claims.cache for server in cluster.coordinators.values()}
+        outdated = {server: server.entries.cache for server in cluster.coordinators.values()}
         drop_caches(cluster)
         await exact.first_seen(KEYS)
         await exact.delete((await stored_keys(exact))[-2])
         for server, cache in outdated.items():
-            server.claims.cache = cache
+            server.entries.cache = cache
         await assert_reported(exact)
 
     on_cluster(tmp_path, scenario)
@@ -101,24 +101,24 @@ def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_p
 
 def test_no_key_is_granted_before_the_seal_covers_it(tmp_path):
     async def scenario(cluster, exact):
-        async def claim(key):
+        async def entry(key):
             await exact.first_seen([key])
-            found = await exact.get(seal)
-            return decode_seal(seal.removesuffix(keys.SEAL), found.value).length
+            found = await exact.get(record)
+            return decode_record(record.removesuffix(keys.CHECKSUM), found.value).length
 
-        def delay_seals(server):
+        def delay_checksum_records(server):
             def ask(message, expires, answer):
-                delay_s = 0.3 if message.keys == [seal] else 0
+                delay_s = 0.3 if message.keys == [record] else 0
                 asyncio.get_running_loop().call_later(delay_s, server.ask, message, expires, answer)
 
-            server.claims._ask = ask
+            server.entries._ask = ask
 
-        *_, seal = await filled(exact)
+        *_, record = await filled(exact)
         for server in cluster.coordinators.values():
-            delay_seals(server)
-        first = asyncio.create_task(claim("x"))
+            delay_checksum_records(server)
+        first = asyncio.create_task(entry("x"))
         await asyncio.sleep(0.1)
-        assert await asyncio.gather(first, claim("y")) == [5, 6]
+        assert await asyncio.gather(first, entry("y")) == [5, 6]
 
     on_cluster(tmp_path, scenario)
 

@@ -10,11 +10,11 @@ import pytest
 
 from dynamo_ray.core.messages.messages import Code, Refused, Reply
 from dynamo_ray.first_seen.logic import cache, log, segments
-from dynamo_ray.first_seen.logic.callers import claimant, named_claimant
-from dynamo_ray.first_seen.logic.index import RECORD_BYTES, ClaimIndex
+from dynamo_ray.first_seen.logic.callers import caller, named_caller
+from dynamo_ray.first_seen.logic.index import RECORD_BYTES, KeyIndex
 from dynamo_ray.first_seen.logic.log import Append, Read, SeenLog
 from dynamo_ray.first_seen.logic.messages import KeysAdded
-from dynamo_ray.first_seen.logic.segments import Claim
+from dynamo_ray.first_seen.logic.segments import Entry
 
 LOST = Refused(Code.UNKNOWN)
 
@@ -23,13 +23,13 @@ def digest(key):
     return blake2b(b"%d" % key, digest_size=16).digest()
 
 
-def claim(who, keys):
-    who = named_claimant(who) if len(who) < 24 else who
-    return Claim(who, b"".join(map(digest, keys)))
+def entry(who, keys):
+    who = named_caller(who) if len(who) < 24 else who
+    return Entry(who, b"".join(map(digest, keys)))
 
 
 def of_run(task, attempt, process=b"proc", call=0):
-    return claimant(task, attempt, process, call.to_bytes(8, "big"))
+    return caller(task, attempt, process, call.to_bytes(8, "big"))
 
 
 def settle(machine, stored):
@@ -58,34 +58,34 @@ def finish(machine, effect, result):
 
 
 def ask(machine, stored, who, keys):
-    machine.on_claim("me", claim(who, keys), 1)
+    machine.on_add_keys("me", entry(who, keys), 1)
     answer = settle(machine, stored)["me"]
     return list(answer.flags) if isinstance(answer, KeysAdded) else answer
 
 
 def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
-    index, model, rng = ClaimIndex(), {}, random.Random(1)
+    index, model, rng = KeyIndex(), {}, random.Random(1)
     for call in range(300):
         keys = rng.sample(range(20_000), rng.choice((1, 7, 200)))
         assert index.holders(list(map(digest, keys))) == list(map(model.get, keys))
-        index.add(one := claim(b"%d" % call, keys))
-        model.update(dict.fromkeys(keys, one.claimant))
+        index.add(one := entry(b"%d" % call, keys))
+        model.update(dict.fromkeys(keys, one.caller))
     assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
 
 
 def test_claims_that_wait_together_share_a_segment_and_a_key_goes_to_the_first():
     machine, stored = SeenLog(2**20), {}
-    machine.on_claim("a", claim(b"a", [1, 2]), 1)
-    machine.on_claim("b", claim(b"b", [2, 3]), 1)
-    machine.on_claim("a again", claim(b"a", [1, 2]), 1)
+    machine.on_add_keys("a", entry(b"a", [1, 2]), 1)
+    machine.on_add_keys("b", entry(b"b", [2, 3]), 1)
+    machine.on_add_keys("a again", entry(b"a", [1, 2]), 1)
     answers = settle(machine, stored)
     assert [list(one.flags) for one in answers.values()] == [[1, 1], [0, 1], [1, 1]]
-    assert list(map(segments.decode, stored.values())) == [[claim(b"a", [1, 2]), claim(b"b", [3])]]
+    assert list(map(segments.decode, stored.values())) == [[entry(b"a", [1, 2]), entry(b"b", [3])]]
 
 
 def test_key_is_granted_only_once_its_segment_is_stored():
     machine = SeenLog(2**20)
-    machine.on_claim("a", claim(b"a", [1]), 1)
+    machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)
     machine.on_read([None])
     assert [type(effect) for effect in machine.advance(0)] == [Append]
@@ -94,9 +94,9 @@ def test_key_is_granted_only_once_its_segment_is_stored():
 
 
 def test_segment_that_was_appended_during_a_read_is_not_skipped():
-    stored = {n: segments.encode([claim(b"old", [n])]) for n in range(3)}
+    stored = {n: segments.encode([entry(b"old", [n])]) for n in range(3)}
     machine = SeenLog(2**20)
-    machine.on_claim("a", claim(b"a", [1]), 1)
+    machine.on_add_keys("a", entry(b"a", [1]), 1)
     for page in ([stored[0]], [None, stored[2]]):  # the gets of a page are not one snapshot
         machine.advance(0)
         machine.on_read(page)
@@ -106,7 +106,7 @@ def test_segment_that_was_appended_during_a_read_is_not_skipped():
 def test_known_keys_are_answered_without_a_request():
     machine, stored = SeenLog(2**20), {}
     ask(machine, stored, b"a", [1, 2])
-    machine.on_claim("b", claim(b"b", [2, 1]), 1)
+    machine.on_add_keys("b", entry(b"b", [2, 1]), 1)
     assert machine.advance(0) == [Reply("b", KeysAdded(b"\0\0"))]
 
 
@@ -141,7 +141,7 @@ def test_each_key_is_granted_to_exactly_one_call_whichever_coordinators_serve_it
         chance = rng.random()
         if chance < 0.25:
             who, machine = rng.choice(list(calls)), rng.choice(machines)
-            handle(machine, machine.on_claim(who, claim(who, calls[who]), 1))
+            handle(machine, machine.on_add_keys(who, entry(who, calls[who]), 1))
         elif chance < 0.28:
             machines[rng.randrange(3)] = SeenLog(200)
         elif chance < 0.33 and late:
@@ -168,12 +168,12 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
     sizes = [1] * 600 + [4000] * 6
     keys = iter(range(10**6))
     stored = {
-        n: segments.encode([claim(b"old", [next(keys) for _ in range(size)])])
+        n: segments.encode([entry(b"old", [next(keys) for _ in range(size)])])
         for n, size in enumerate(sizes)
     }
     machine, reads = SeenLog(2**20), 0
-    machine.on_claim("early", claim(b"new", [0]), 1)
-    machine.on_claim("late", claim(b"new", [sum(sizes) - 1, -1]), 9)
+    machine.on_add_keys("early", entry(b"new", [0]), 1)
+    machine.on_add_keys("late", entry(b"new", [sum(sizes) - 1, -1]), 9)
     replies, (effect,) = [], machine.advance(0)
     while isinstance(effect, Read):
         before, reads = machine.index.count, reads + 1
@@ -187,14 +187,14 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
 
 def test_claim_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():
     machine = SeenLog(2**20)
-    machine.on_claim("a", claim(b"a", [1]), 1)
+    machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)
     assert machine.advance(1) == [Reply("a", log.TIMED_OUT)]
 
 
 @pytest.mark.parametrize("damage", [lambda s: s[:-1], lambda s: b"\2" + s[1:], lambda s: b""])
 def test_damaged_segment_stops_the_set_instead_of_granting_its_keys_again(damage):
-    stored = {0: damage(segments.encode([claim(b"a", [1])]))}
+    stored = {0: damage(segments.encode([entry(b"a", [1])]))}
     assert ask(SeenLog(2**20), stored, b"b", [1]) == log.DAMAGED
 
 
@@ -208,14 +208,14 @@ def test_full_set_refuses_new_keys_and_still_answers_for_known_ones(monkeypatch)
 
 def test_queue_of_claims_is_bounded():
     machine = SeenLog(2**20)
-    refused = [machine.on_claim(n, claim(b"a", [n]), 1) for n in range(log.MAX_WAITING + 1)]
+    refused = [machine.on_add_keys(n, entry(b"a", [n]), 1) for n in range(log.MAX_WAITING + 1)]
     assert not any(refused[:-1]) and refused[-1] == [Reply(log.MAX_WAITING, log.BUSY)]
 
 
 def test_cache_drops_idle_sets_and_the_oldest_when_memory_is_short(monkeypatch):
     logs = cache.LogCache(2**20)
     idle, busy, used = (logs.use((name, 1), 0) for name in (b"idle", b"busy", b"used"))
-    busy.on_claim("a", claim(b"a", [1]), 10**9)
+    busy.on_add_keys("a", entry(b"a", [1]), 10**9)
     logs.use((b"used", 1), cache.IDLE_S - 1)
     logs.evict(cache.IDLE_S)
     assert (
@@ -235,5 +235,5 @@ def test_stored_format_is_unchanged():
         "cea3878a334b240469d159ff840b64344129e2a8044a57ce7635fd6023661cd6"
     )
     assert segments.segment_key(b"log:", 7) == b"log:000000000007"
-    assert segments.decode(segment) == [claim(b"batch-1", [1, 2])]
+    assert segments.decode(segment) == [entry(b"batch-1", [1, 2])]
     assert segments.encode(segments.decode(segment)) == segment

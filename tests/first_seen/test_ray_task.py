@@ -15,11 +15,11 @@ from dynamo_ray.process import runtime, subprocesses
 
 
 @pytest.fixture
-def claimant_in(monkeypatch):
-    def claimant(session="1", worker="w", attempt=0, depth=1, is_async=False, function="my.work"):
+def caller_in(monkeypatch):
+    def caller(session="1", worker="w", attempt=0, depth=1, is_async=False, function="my.work"):
         core = SimpleNamespace(
             get_current_task_attempt_number=lambda: attempt,
-            push_error=lambda job, kind, text, at: claimant.pushed.append(text),
+            push_error=lambda job, kind, text, at: caller.pushed.append(text),
             get_current_root_detached_actor_id=lambda: Mock(is_nil=lambda: True),
             get_task_depth=lambda: depth,
             current_actor_is_asyncio=lambda: is_async,
@@ -36,20 +36,20 @@ def claimant_in(monkeypatch):
             is_initialized=lambda: True, WORKER_MODE=1, get_runtime_context=lambda: context
         )
         monkeypatch.setitem(sys.modules, "ray", ray)
-        return client.prepare_call([], "default", None).claimant
+        return client.prepare_call([], "default", None).caller
 
-    claimant.pushed = []
+    caller.pushed = []
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        yield claimant
+        yield caller
 
 
-def test_only_a_later_attempt_or_another_worker_is_a_rerun(claimant_in):
-    first = claimant_in()
-    assert not takes_over(claimant_in(), first)
-    assert takes_over(claimant_in(attempt=1), first)
-    assert takes_over(claimant_in(worker="restarted"), first)
-    assert not takes_over(claimant_in(session="2", attempt=1), first)
+def test_only_a_later_attempt_or_another_worker_is_a_rerun(caller_in):
+    first = caller_in()
+    assert not takes_over(caller_in(), first)
+    assert takes_over(caller_in(attempt=1), first)
+    assert takes_over(caller_in(worker="restarted"), first)
+    assert not takes_over(caller_in(session="2", attempt=1), first)
 
 
 @pytest.mark.parametrize(
@@ -60,13 +60,13 @@ def test_only_a_later_attempt_or_another_worker_is_a_rerun(claimant_in):
         ({"function": "ray.data._internal.map_operator._map_task"}, "use dynamo_ray.drop_seen"),
     ],
 )
-def test_call_that_cannot_know_says_so_unless_it_has_an_id(claimant_in, where, reason):
+def test_call_that_cannot_know_says_so_unless_it_has_an_id(caller_in, where, reason):
     with pytest.warns(RuntimeWarning, match=reason):
-        claimant_in(**where)
+        caller_in(**where)
     with pytest.warns(RuntimeWarning, match=reason):
         client.prepare_call([], "default", None)
     client.prepare_call([], "default", "named")
-    assert [reason in text for text in claimant_in.pushed] == [True], "the driver is told once"
+    assert [reason in text for text in caller_in.pushed] == [True], "the driver is told once"
 
 
 def test_program_that_a_task_has_started_is_warned_but_a_submitted_job_is_not(monkeypatch):

@@ -29,8 +29,8 @@ def writes(name, body=b"", namespace=""):
     return WritesEntry(0, namespace, name, "task", "", body)
 
 
-def claimed(head, run_id):
-    return admission.claim(head, run_id, "", None)
+def acquired(head, run_id):
+    return admission.acquire(head, run_id, "", None)
 
 
 def grown(head, *drafts):
@@ -41,7 +41,7 @@ def numbered(*drafts):
     return [draft._replace(number=number) for number, draft in enumerate(drafts, 1)]
 
 
-READ = grown(claimed(EMPTY, "old"), checkpoint("a"))
+READ = grown(acquired(EMPTY, "old"), checkpoint("a"))
 DELETED = Head("t", "other values", "other pages")
 
 
@@ -51,24 +51,24 @@ DELETED = Head("t", "other values", "other pages")
         (READ, READ, None),
         (READ, paging.rebuild(READ, "pruned", READ.entries, KEYS)[0], None),
         (READ, grown(READ, writes("a")), Refusal.CONTINUED),
-        (READ, claimed(READ, "rival"), Refusal.CONTINUED),
+        (READ, acquired(READ, "rival"), Refusal.CONTINUED),
         (READ, admission.end_epoch(READ), Refusal.CONTINUED),
         (READ, DELETED, Refusal.DELETED),
-        (READ, grown(claimed(DELETED, "old"), checkpoint("a")), Refusal.DELETED),
+        (READ, grown(acquired(DELETED, "old"), checkpoint("a")), Refusal.DELETED),
         (EMPTY, DELETED, None),
-        (EMPTY, grown(claimed(DELETED, "rival"), checkpoint("a")), Refusal.CONTINUED),
+        (EMPTY, grown(acquired(DELETED, "rival"), checkpoint("a")), Refusal.CONTINUED),
     ],
 )
 def test_run_may_claim_only_the_thread_that_it_has_read(seen, head, expected):
-    assert refusal(head, "me", position_of(seen), has_claimed=False) is expected
+    assert refusal(head, "me", position_of(seen), has_acquired=False) is expected
 
 
 @pytest.mark.parametrize("start", [EMPTY, READ])
 def test_run_may_write_until_its_epoch_ends(start):
-    mine = claimed(start, "me")
+    mine = acquired(start, "me")
     seen = position_of(mine)
     assert refusal(grown(mine, checkpoint("b")), "me", seen, True) is None
-    assert refusal(claimed(mine, "rival"), "me", seen, True) is Refusal.CONTINUED
+    assert refusal(acquired(mine, "rival"), "me", seen, True) is Refusal.CONTINUED
     assert refusal(admission.end_epoch(mine), "me", seen, True) is Refusal.CONTINUED
     assert refusal(DELETED, "me", seen, True) is Refusal.DELETED
 
@@ -78,9 +78,9 @@ def test_caller_that_has_read_nothing_is_not_refused():
 
 
 def test_claim_cancels_staging_and_keeps_the_lifetime_of_an_existing_thread():
-    head = admission.claim(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
+    head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
-    assert admission.claim(EMPTY, "me", "", 9).ttl_s == 9
+    assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
 
 
 def write(channel, epoch, task_id="task", slot=0, path=""):
@@ -111,7 +111,7 @@ def test_answer_is_open_until_a_task_interrupts_again_or_fails(others, is_open):
 
 
 def test_append_numbers_large_values_and_bounds_a_commit():
-    head = claimed(EMPTY, "me")._replace(value_count=3)
+    head = acquired(EMPTY, "me")._replace(value_count=3)
     big = bytes(paging.INLINE_BYTES + 1)
     appended = paging.append(head, [checkpoint("a", body=big), writes("a", big)])
     assert list(appended.values) == [BlobRef(1, 3, len(big)), BlobRef(1, 4, len(big))]
@@ -162,7 +162,7 @@ def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
 
 def test_only_uncommitted_pieces_of_ended_epochs_are_abandoned():
     head = EMPTY._replace(epoch=5, writer="me", value_count=2, has_large_values=True)
-    head = claimed(head, "next")
+    head = acquired(head, "next")
     listed = [piece(4, 9), piece(5, 1), piece(5, 2), piece(5, 3), piece(6, 0), piece(7, 0)]
     assert garbage.abandoned_pieces(listed, head) == [piece(5, 2), piece(5, 3)]
 

@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray.redis import store
 from dynamo_ray.redis.logic import budget
 from dynamo_ray.redis.lua import workers
-from dynamo_ray.redis.lua.messages import End
+from dynamo_ray.redis.lua.messages import ScriptOutcome
 from tests.redis.harness import Error, RedisClient, request, serving
 from tests.support.loopback import HOST, run
 
@@ -248,7 +248,7 @@ def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
 def test_round_trips_to_scripts_do_not_use_up_a_transaction(tmp_path, monkeypatch, keys):
     monkeypatch.setattr(budget, "MAX_CPU_S", 0.005)
     monkeypatch.setattr(budget, "MAX_ROUND_TRIPS_S", 0.05 if keys == 1 else 0.02)
-    done = [End.DONE, 1, None, 140e-6]
+    done = [ScriptOutcome.DONE, 1, None, 140e-6]
 
     async def scenario():
         async with serving(tmp_path) as cluster:

@@ -34,7 +34,7 @@ KEYS = ["a", "é", b"\xff", 7, -(2**70), "x" * 5000]
 BATCH = ["a", "b", "b", "7"]
 
 
-async def check_claimed_keys_are_not_granted(exact: AsyncExactKeys) -> None:
+async def check_stored_keys_are_not_granted(exact: AsyncExactKeys) -> None:
     assert not any(await exact.first_seen([*KEYS, *BATCH]))
     assert not any(await exact.first_seen(range(100), name="crawl"))
     assert not any(await exact.first_seen(["after"], name="emptied"))
@@ -74,7 +74,7 @@ def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> No
             assert not any(node.node.replica.in_doubt for node in cluster.nodes.values())
             client = await cluster.connect()
             await get_exact_when_available(client, [f"key-{i}" for i in range(20)])
-            await check_claimed_keys_are_not_granted(client.exact)
+            await check_stored_keys_are_not_granted(client.exact)
             await check_repeated_calls_get_their_answers(client.exact)
             await check_reruns_get_the_keys_of_earlier_attempts(client.exact)
             await check_new_keys_are_granted_once(client.exact)

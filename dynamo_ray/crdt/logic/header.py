@@ -20,12 +20,12 @@ def header(kind: Kind) -> bytes:
     return MAGIC + bytes((FORMAT, kind))
 
 
-def fold_notice(kind: Kind) -> bytes:
+def compaction_notice(kind: Kind) -> bytes:
     # msgpack's long form of an empty array, which the encoder of values never writes
     return header(kind) + b"\xdc\x00\x00"
 
 
-_NOTICES = frozenset(map(fold_notice, Kind))
+_NOTICES = frozenset(map(compaction_notice, Kind))
 _RESERVATIONS = frozenset(map(header, Kind))
 _HIDDEN_RESERVATIONS = frozenset(map(value_hash, _RESERVATIONS))
 
@@ -34,7 +34,7 @@ def is_shared(payload: bytes) -> bool:
     return payload.startswith(MAGIC)
 
 
-def is_fold_notice(version: Version) -> bool:
+def is_compaction_notice(version: Version) -> bool:
     return len(version.payload) <= 2 * BODY_AT and version.payload in _NOTICES
 
 

@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version
-from dynamo_ray.crdt.logic.header import is_fold_notice
+from dynamo_ray.crdt.logic.header import is_compaction_notice
 
 # An addition does not know how many siblings there are, so it goes by its reservation's counter.
 # Each addition advances that counter by two. The period is a prime, so that groups of concurrent
 # writers are unlikely to step over its multiples every time.
-FOLD_PERIOD = 61
-FOLD_SIBLINGS = 64
+COMPACTION_PERIOD = 61
+COMPACTION_SIBLINGS = 64
 SMALL_BYTES = 4096
 # Additions fill the default number of siblings only while a fold is under way. So one that is
 # refused first tries again after these pauses, which is much cheaper than a read.
@@ -35,15 +35,15 @@ RENEWAL_S = 3.0  # a change waits for another client's renewal at most one to tw
 POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client folds
 
 
-def is_fold_due(reserved: Dot) -> bool:
+def is_compaction_due(reserved: Dot) -> bool:
     """Return whether the addition that reserved this dot should read and fold the siblings."""
-    return reserved.counter % FOLD_PERIOD == 0
+    return reserved.counter % COMPACTION_PERIOD == 0
 
 
-def should_fold(state: State) -> bool:
+def should_compact(state: State) -> bool:
     """Return whether a change that has read `state` should replace it by one folded value."""
     versions = state.versions
-    if len(versions) >= FOLD_SIBLINGS or any(version.expiry_ms for version in versions):
+    if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
     return size_of(state) <= SMALL_BYTES
 
@@ -86,14 +86,14 @@ def poll_s(state: State) -> float:
 def folder_of(state: State) -> Dot | None:
     """Return the dot of the notice whose writer is folding `state`, if there is one."""
     now_ms = max((version.wall_ms for version in state.versions), default=0)
-    notices = [(one.wall_ms, one.dot) for one in state.versions if is_fold_notice(one)]
+    notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
     return min(recent)[1] if recent else None
 
 
 def retry_pause_s(refusals: int, most_siblings: int) -> float:
     """Return the longest pause before a refused addition is repeated, or 0 if it should read."""
-    is_usual = most_siblings >= 2 * FOLD_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
+    is_usual = most_siblings >= 2 * COMPACTION_SIBLINGS and refusals <= len(RETRY_PAUSES_S)
     return RETRY_PAUSES_S[refusals - 1] if is_usual else 0.0
 
 
@@ -105,7 +105,7 @@ def patience_s(state: State, wall_ms: int, chance: float) -> float:
     folder = folder_of(state)
     ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == folder]
     left_s = min(NOTICE_S, max(0.0, NOTICE_S - ages_s[0])) if ages_s else 0.0
-    has_rivals = len(state.versions) >= FOLD_SIBLINGS and needs_notice(state)
+    has_rivals = len(state.versions) >= COMPACTION_SIBLINGS and needs_notice(state)
     return left_s + (chance * STAGGER_S if has_rivals else 0.0)
 
 

@@ -88,11 +88,11 @@ class RecordingClient(AsyncClient):
         write = Write(number, worker.name, key, value, context, put_id, ttl_ms, *terms)
         worker.history.add_write(write)
         if not _is_reservation(write):
-            is_fold = call.read is not None and write.context == call.read.token
+            is_compaction = call.read is not None and write.context == call.read.token
             # A fold before the reservation only makes room for it.
             has_change = self._is_reserved or not lasting_additions(self._batch)
             for one in self._batch:
-                one.puts.append(Put(write, call.read, is_fold, has_change, self._batch))
+                one.puts.append(Put(write, call.read, is_compaction, has_change, self._batch))
         return write
 
 

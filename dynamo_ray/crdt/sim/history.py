@@ -38,7 +38,7 @@ class Put(NamedTuple):
 
     write: Write
     read: Read | None
-    is_fold: bool
+    is_compaction: bool
     has_change: bool
     batch: tuple[Call, ...]
 
@@ -133,7 +133,7 @@ class Model:
         self._of_write: dict[int, Events] = {}
         puts = {put.write.number: put for call in calls for put in call.puts}
         for _, put in sorted(puts.items()):
-            parts = [self.read_by(put.read)] if put.is_fold else []
+            parts = [self.read_by(put.read)] if put.is_compaction else []
             parts += [self.change_of(call, put) for call in put.batch if put.has_change]
             self._of_write[put.write.number] = joined(parts)
 
@@ -165,16 +165,20 @@ class SharedCounts(NamedTuple):
     changes: int = 0
     acknowledged: int = 0
     combined: int = 0
-    folds: int = 0
+    compactions: int = 0
     reservations_minted_twice: int = 0
     changes_minted_twice: int = 0
-    folds_minted_twice: int = 0
+    compactions_minted_twice: int = 0
     prunings: int = 0
 
     def __str__(self) -> str:
         if not self.changes:
             return ""
-        twice = self.reservations_minted_twice + self.changes_minted_twice + self.folds_minted_twice
+        twice = (
+            self.reservations_minted_twice
+            + self.changes_minted_twice
+            + self.compactions_minted_twice
+        )
         return (
             f", {self.acknowledged} of {self.changes} changes of shared values acknowledged"
             f" ({twice} of their puts minted twice)"
@@ -187,16 +191,16 @@ NO_CALLS = SharedCounts()
 def counts_of(history: History, calls: Sequence[Call]) -> SharedCounts:
     keys = {call.key for call in calls}
     mints = Counter(one.write for one in history.mints if one.key in keys)
-    is_fold = {put.write.number: put.is_fold for call in calls for put in call.puts}
-    twice = Counter(is_fold.get(number) for number, times in mints.items() if times > 1)
+    is_compaction = {put.write.number: put.is_compaction for call in calls for put in call.puts}
+    twice = Counter(is_compaction.get(number) for number, times in mints.items() if times > 1)
     changes = [call for call in calls if not call.is_read and not call.is_final]
     return SharedCounts(
         changes=len(changes),
         acknowledged=sum(call.outcome == OK for call in changes),
         combined=sum(any(len(put.batch) > 1 for put in call.puts) for call in changes),
-        folds=sum(is_fold.get(number, False) for number in mints),
+        compactions=sum(is_compaction.get(number, False) for number in mints),
         reservations_minted_twice=twice[None],
         changes_minted_twice=twice[False],
-        folds_minted_twice=twice[True],
+        compactions_minted_twice=twice[True],
         prunings=sum(len(history.reaped.get(key, ())) for key in keys),
     )

@@ -14,15 +14,15 @@ TASK, ATTEMPT, RUN = slice(0, 8), slice(8, 12), slice(8, 16)
 PROCESS_BYTES, CALL_BYTES = 4, 8
 
 
-def claimant(task: bytes, attempt: int, process: bytes, call: bytes) -> bytes:
+def caller(task: bytes, attempt: int, process: bytes, call: bytes) -> bytes:
     assert len(process) == PROCESS_BYTES and len(call) == CALL_BYTES
     hashed = blake2b(task, digest_size=TASK.stop).digest()
     return hashed + attempt.to_bytes(4, "big") + process + call
 
 
-def named_claimant(call_id: bytes) -> bytes:
-    """Return the claimant that all calls with this `call_id` share."""
-    return claimant(b"call:" + call_id, 0, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
+def named_caller(call_id: bytes) -> bytes:
+    """Return the caller that all calls with this `call_id` share."""
+    return caller(b"call:" + call_id, 0, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
 
 
 def takes_over(new: bytes, holder: bytes) -> bool:

@@ -15,32 +15,32 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.messages.messages import Code, Refused, Reply
 from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic.checksums import (
-    Seal,
+    ChecksumRecord,
     chained,
-    decode_seal,
-    empty_seal,
-    encode_seal,
+    decode_record,
+    empty_record,
+    encode_record,
 )
-from dynamo_ray.first_seen.logic.keys import needs_seal
+from dynamo_ray.first_seen.logic.keys import needs_checksum
 from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, SeenLog, Waiter
 from dynamo_ray.first_seen.logic.messages import KeysAdded
-from dynamo_ray.first_seen.logic.segments import Claim
+from dynamo_ray.first_seen.logic.segments import Entry
 
 
 @value
-class ReadSeal:
-    """An effect: get the seal, then call `on_seal_read`."""
+class ReadChecksum:
+    """An effect: get the seal, then call `on_checksum_read`."""
 
 
 @value
-class WriteSeal:
-    """An effect: put the seal if its key has `version`, then call `on_seal_written`."""
+class WriteChecksum:
+    """An effect: put the seal if its key has `version`, then call `on_checksum_written`."""
 
-    seal: bytes
+    record: bytes
     version: int
 
 
-Effect = Read | Append | ReadSeal | WriteSeal | Reply
+Effect = Read | Append | ReadChecksum | WriteChecksum | Reply
 
 
 class _Held(NamedTuple):
@@ -56,16 +56,16 @@ class ChecksummedLog:
         self.prefix = prefix
         self._id_version, self._value_bytes = id_version, value_bytes
         self._held: deque[_Held] = deque()
-        self._is_reading_seal = False
-        self._writing: Seal | None = None
+        self._is_reading_record = False
+        self._writing: ChecksumRecord | None = None
         self._start_over()
 
     def _start_over(self) -> None:
         self._log = SeenLog(self._value_bytes, self._on_segment)
-        self._seal = empty_seal(self.prefix)
-        self._seal_version = 0
-        self._knows_seal = self._is_damaged = False
-        self._checksum = self._seal.checksum
+        self._record = empty_record(self.prefix)
+        self._record_version = 0
+        self._knows_record = self._is_damaged = False
+        self._checksum = self._record.checksum
         self._checksums = {0: self._checksum}  # by length, from the seal's length on
         self._least_length = 0  # that the log had before the latest Read began
         self._probe: Read | None = None
@@ -81,28 +81,32 @@ class ChecksummedLog:
 
     @property
     def _has_requests(self) -> bool:
-        own = self._is_reading_seal or self._writing is not None or self._probe is not None
+        own = self._is_reading_record or self._writing is not None or self._probe is not None
         return own or self._log.has_request
 
-    def on_claim(self, to: Any, claim: Claim, deadline: float) -> list[Reply]:
-        return self._ask(Waiter(to, claim, deadline))
+    def on_add_keys(self, to: Any, entry: Entry, deadline: float) -> list[Reply]:
+        return self._ask(Waiter(to, entry, deadline))
 
     def advance(self, now: float) -> list[Effect]:
         """Take the next step. Call this after each event, and regularly unless `is_idle`."""
         effects: list[Effect] = [*self._sorted(self._log.expire(now))]
-        if self._is_damaged or not self._knows_seal:
+        if self._is_damaged or not self._knows_record:
             return effects if self._has_requests else [*effects, *self._start()]
         if self._probe is not None:
             return effects
-        if not (self._seal_version or self._is_probed or self._log.is_behind or self._log.is_idle):
+        if not (
+            self._record_version or self._is_probed or self._log.is_behind or self._log.is_idle
+        ):
             # Without a seal, only later segments can show that the log does not end at a gap.
             self._probe = Read(self._log.length, MAX_PAGE)
             return [*effects, self._probe]
         for effect in self._log.advance(now):
             effects += self._sorted([effect]) if isinstance(effect, Reply) else [effect]
         if self._held and self._writing is None:
-            self._writing = Seal(self._log.length, self._checksum, self._id_version)
-            effects.append(WriteSeal(encode_seal(self.prefix, self._writing), self._seal_version))
+            self._writing = ChecksumRecord(self._log.length, self._checksum, self._id_version)
+            effects.append(
+                WriteChecksum(encode_record(self.prefix, self._writing), self._record_version)
+            )
         return effects
 
     def on_read(self, page: list[bytes | None]) -> list[Reply]:
@@ -122,41 +126,41 @@ class ChecksummedLog:
         return self._sorted(self._log.on_appended(is_stored))
 
     def on_failed(self, refusal: Refused) -> list[Reply]:
-        """Refuse the waiting claims, because a Read, Append or ReadSeal has failed."""
-        self._probe, self._is_reading_seal = None, False
+        """Refuse the waiting claims, because a Read, Append or ReadChecksum has failed."""
+        self._probe, self._is_reading_record = None, False
         return [*self._sorted(self._log.on_failed(refusal)), *self._refuse_held(refusal)]
 
-    def on_seal_read(self, stored: bytes | None, version: int) -> list[Reply]:
-        self._is_reading_seal = False
-        seal = empty_seal(self.prefix) if stored is None else decode_seal(self.prefix, stored)
-        is_missing = stored is None and (needs_seal(self.prefix) or self._seal_version > 0)
-        if seal is None or is_missing:
+    def on_checksum_read(self, stored: bytes | None, version: int) -> list[Reply]:
+        self._is_reading_record = False
+        record = empty_record(self.prefix) if stored is None else decode_record(self.prefix, stored)
+        is_missing = stored is None and (needs_checksum(self.prefix) or self._record_version > 0)
+        if record is None or is_missing:
             self._is_damaged = True
             return []
-        self._knows_seal = True
-        self._is_damaged |= self._checksums.get(seal.length, seal.checksum) != seal.checksum
-        self._adopt(seal, version)
-        if seal.length <= self._log.length:
+        self._knows_record = True
+        self._is_damaged |= self._checksums.get(record.length, record.checksum) != record.checksum
+        self._adopt(record, version)
+        if record.length <= self._log.length:
             return self._release()
         # Another coordinator is ahead, and its seal can be checked only against its segments.
-        self._least_length = seal.length
+        self._least_length = record.length
         self._log.catch_up()
         held, self._held = self._held, deque()
         return [reply for one in held for reply in self._ask(one.waiter)]
 
-    def on_seal_written(self, version: int | None) -> list[Reply]:
-        """Finish a WriteSeal. `version` is the new one, or None if the condition failed."""
+    def on_checksum_written(self, version: int | None) -> list[Reply]:
+        """Finish a WriteChecksum. `version` is the new one, or None if the condition failed."""
         assert self._writing is not None
-        seal, self._writing = self._writing, None
+        record, self._writing = self._writing, None
         if version is None:
-            self._knows_seal = False
+            self._knows_record = False
             return []
-        self._adopt(seal, version)
+        self._adopt(record, version)
         return self._release()
 
-    def on_seal_failed(self, refusal: Refused) -> list[Reply]:
-        """Refuse the held claims, because a WriteSeal failed or has an unknown outcome."""
-        self._writing, self._knows_seal = None, False
+    def on_checksum_failed(self, refusal: Refused) -> list[Reply]:
+        """Refuse the held claims, because a WriteChecksum failed or has an unknown outcome."""
+        self._writing, self._knows_record = None, False
         return self._refuse_held(refusal)
 
     def _start(self) -> list[Effect]:
@@ -164,22 +168,22 @@ class ChecksummedLog:
             replies = self.on_failed(DAMAGED)
             self._start_over()
             return [*replies]
-        self._is_reading_seal = not self.is_idle
-        return [ReadSeal()] if self._is_reading_seal else []
+        self._is_reading_record = not self.is_idle
+        return [ReadChecksum()] if self._is_reading_record else []
 
     def _ask(self, waiter: Waiter) -> list[Reply]:
-        return self._sorted(self._log.on_claim(waiter, waiter.claim, waiter.deadline))
+        return self._sorted(self._log.on_add_keys(waiter, waiter.entry, waiter.deadline))
 
     def _on_segment(self, length: int, segment: bytes) -> None:
         self._checksum = chained(self._checksum, segment)
-        if length >= self._seal.length:
+        if length >= self._record.length:
             self._checksums[length] = self._checksum
-        if length == self._seal.length and self._checksum != self._seal.checksum:
+        if length == self._record.length and self._checksum != self._record.checksum:
             self._is_damaged = True
 
-    def _adopt(self, seal: Seal, version: int) -> None:
-        self._seal, self._seal_version = seal, version
-        self._checksums = {n: one for n, one in self._checksums.items() if n >= seal.length}
+    def _adopt(self, record: ChecksumRecord, version: int) -> None:
+        self._record, self._record_version = record, version
+        self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
     def _sorted(self, replies: list[Reply]) -> list[Reply]:
         """Hold back the log's answers that are not sealed, and address the rest to the callers."""
@@ -193,7 +197,7 @@ class ChecksummedLog:
 
     def _release(self) -> list[Reply]:
         ready = []
-        while self._held and not self._is_damaged and self._held[0].length <= self._seal.length:
+        while self._held and not self._is_damaged and self._held[0].length <= self._record.length:
             _, waiter, answer = self._held.popleft()
             ready.append(Reply(waiter.to, answer))
         return ready

@@ -18,7 +18,7 @@ FORMAT = 1
 FIELDS = struct.Struct(">BQ16sQ")
 
 
-class Seal(NamedTuple):
+class ChecksumRecord(NamedTuple):
     length: int
     checksum: bytes
     id_version: int = 0
@@ -28,23 +28,23 @@ def chained(checksum: bytes, segment: bytes) -> bytes:
     return blake2b(checksum + segment, digest_size=16).digest()
 
 
-def empty_seal(log: bytes) -> Seal:
-    return Seal(0, chained(b"", log))
+def empty_record(log: bytes) -> ChecksumRecord:
+    return ChecksumRecord(0, chained(b"", log))
 
 
-def first_seal(log: bytes) -> Seal:
+def first_record(log: bytes) -> ChecksumRecord:
     """Return the seal of a new log, which holds FIRST_SEGMENT."""
-    return Seal(1, chained(empty_seal(log).checksum, FIRST_SEGMENT))
+    return ChecksumRecord(1, chained(empty_record(log).checksum, FIRST_SEGMENT))
 
 
-def encode_seal(log: bytes, seal: Seal) -> bytes:
-    fields = FIELDS.pack(FORMAT, *seal)
+def encode_record(log: bytes, record: ChecksumRecord) -> bytes:
+    fields = FIELDS.pack(FORMAT, *record)
     return fields + chained(log, fields)
 
 
-def decode_seal(log: bytes, stored: bytes) -> Seal | None:
+def decode_record(log: bytes, stored: bytes) -> ChecksumRecord | None:
     """Return None if `stored` is not a seal of this log."""
     if len(stored) < FIELDS.size:
         return None
-    seal = Seal(*FIELDS.unpack_from(stored)[1:])
-    return seal if encode_seal(log, seal) == stored else None
+    record = ChecksumRecord(*FIELDS.unpack_from(stored)[1:])
+    return record if encode_record(log, record) == stored else None

@@ -1,16 +1,16 @@
-"""A compact map from the digests of keys to the claimants that hold them.
+"""A compact map from the digests of keys to the callers that hold them.
 
 A dict would take four times the memory, and would block the coordinator for seconds whenever it
 grows. This table uses linear hashing (Litwin, 1980), so it grows by one bucket at a time. A bucket
-is a byte string of records, searched with `rfind`: digest (16 bytes) · u32 number of the claimant.
+is a byte string of records, searched with `rfind`: digest (16 bytes) · u32 number of the caller.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.first_seen.logic.messages import CLAIMANT_BYTES, DIGEST_BYTES
-from dynamo_ray.first_seen.logic.segments import Claim, split_digests
+from dynamo_ray.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
+from dynamo_ray.first_seen.logic.segments import Entry, split_digests
 
 NUMBER_BYTES = 4
 RECORD_BYTES = DIGEST_BYTES + NUMBER_BYTES
@@ -18,20 +18,20 @@ RECORDS_PER_BUCKET = 32  # on average
 HASH_BYTES = 4  # the first bytes of a digest, little-endian, choose its bucket
 
 
-class ClaimIndex:
+class KeyIndex:
     def __init__(self) -> None:
         self.count = 0
         """The number of records. A key that a rerun has taken over has several."""
         self._buckets = [bytearray()]
-        self._claimants = bytearray()
+        self._callers = bytearray()
 
     @property
     def size(self) -> int:
-        """The bytes of all records and claimants."""
-        return self.count * RECORD_BYTES + len(self._claimants)
+        """The bytes of all records and callers."""
+        return self.count * RECORD_BYTES + len(self._callers)
 
     def holders(self, digests: Sequence[bytes]) -> list[bytes | None]:
-        """Return the latest claimant of each digest, or None if it has none."""
+        """Return the latest caller of each digest, or None if it has none."""
         holders: list[bytes | None] = []
         for digest, bucket in zip(digests, self._buckets_of(digests), strict=True):
             at = bucket.rfind(digest)
@@ -39,14 +39,14 @@ class ClaimIndex:
                 holders.append(None)
             else:
                 number = int.from_bytes(bucket[at + DIGEST_BYTES : at + RECORD_BYTES], "big")
-                start = number * CLAIMANT_BYTES
-                holders.append(bytes(self._claimants[start : start + CLAIMANT_BYTES]))
+                start = number * CALLER_BYTES
+                holders.append(bytes(self._callers[start : start + CALLER_BYTES]))
         return holders
 
-    def add(self, claim: Claim) -> None:
-        number = (len(self._claimants) // CLAIMANT_BYTES).to_bytes(NUMBER_BYTES, "big")
-        self._claimants += claim.claimant
-        digests = split_digests(claim.digests)
+    def add(self, entry: Entry) -> None:
+        number = (len(self._callers) // CALLER_BYTES).to_bytes(NUMBER_BYTES, "big")
+        self._callers += entry.caller
+        digests = split_digests(entry.digests)
         self.count += len(digests)
         while self.count > RECORDS_PER_BUCKET * len(self._buckets):
             self._split_next()

@@ -14,17 +14,17 @@ from hashlib import blake2b
 
 PREFIX = b"dynamo-ray:first-seen:"
 ID_PREFIX, LOG_PREFIX = PREFIX + b"id:", PREFIX + b"log:"
-SEAL, VOID = b"999999999998", b"999999999999"  # numbers that no segment reaches
+CHECKSUM, VOID = b"999999999998", b"999999999999"  # numbers that no segment reaches
 ID_BYTES = 8
-SEALED = b"s"  # ends the id of a log whose seal was stored first; earlier releases made none
+CHECKSUMMED = b"s"  # ends the id of a log whose seal was stored first; earlier releases made none
 
 
 def new_id(random: bytes) -> bytes:
-    return random.hex().encode() + SEALED
+    return random.hex().encode() + CHECKSUMMED
 
 
 def is_id(value: bytes) -> bool:
-    digits = value.removesuffix(SEALED)
+    digits = value.removesuffix(CHECKSUMMED)
     return len(digits) == 2 * ID_BYTES and not digits.strip(b"0123456789abcdef")
 
 
@@ -33,5 +33,5 @@ def logs_of(name: bytes) -> bytes:
     return b"%b%b:" % (LOG_PREFIX, blake2b(name, digest_size=16).hexdigest().encode())
 
 
-def needs_seal(log: bytes) -> bool:
-    return log.endswith(SEALED + b":")
+def needs_checksum(log: bytes) -> bool:
+    return log.endswith(CHECKSUMMED + b":")

@@ -19,9 +19,9 @@ from dynamo_ray.core.messages.messages import Code, Refused, Reply
 from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic import segments
 from dynamo_ray.first_seen.logic.callers import takes_over
-from dynamo_ray.first_seen.logic.index import ClaimIndex
+from dynamo_ray.first_seen.logic.index import KeyIndex
 from dynamo_ray.first_seen.logic.messages import KeysAdded
-from dynamo_ray.first_seen.logic.segments import Claim, MalformedSegmentError, split_digests
+from dynamo_ray.first_seen.logic.segments import Entry, MalformedSegmentError, split_digests
 
 MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
 # Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.
@@ -62,14 +62,14 @@ class Append:
 
 class Waiter(NamedTuple):
     to: Any
-    claim: Claim
+    entry: Entry
     deadline: float
 
 
 class _Round(NamedTuple):
     waiters: list[Waiter]
     flags: list[bytes]
-    granted: list[Claim]
+    granted: list[Entry]
 
 
 class SeenLog:
@@ -81,7 +81,7 @@ class SeenLog:
     def __init__(
         self, value_bytes: int, on_segment: Callable[[int, bytes], None] = lambda *_: None
     ) -> None:
-        self.index = ClaimIndex()
+        self.index = KeyIndex()
         self._on_segment = on_segment
         self._step_bytes = min(STEP_BYTES, value_bytes)
         self.length = 0  # of the part of the log that is in the index
@@ -103,10 +103,10 @@ class SeenLog:
         """Read to the log's end before answering another claim."""
         self.is_behind = True
 
-    def on_claim(self, to: Any, claim: Claim, deadline: float) -> list[Reply]:
+    def on_add_keys(self, to: Any, entry: Entry, deadline: float) -> list[Reply]:
         if len(self._waiting) >= MAX_WAITING:
             return [Reply(to, BUSY)]
-        self._waiting.append(Waiter(to, claim, deadline))
+        self._waiting.append(Waiter(to, entry, deadline))
         return []
 
     def expire(self, now: float) -> list[Reply]:
@@ -164,15 +164,15 @@ class SeenLog:
 
     def on_failed(self, refusal: Refused) -> list[Reply]:
         """Refuse all claims, because a Read or Append failed or has an unknown outcome."""
-        # A segment that is stored late is valid, and its claimants find it when they ask again.
+        # A segment that is stored late is valid, and its callers find it when they ask again.
         waiters = [*(self._round.waiters if self._round else ()), *self._waiting]
         self._waiting.clear()
         self._round, self._is_reading, self._page = None, False, 1
         return [Reply(one.to, refusal) for one in waiters]
 
     def _add(self, segment: bytes) -> None:
-        for claim in segments.decode(segment):
-            self.index.add(claim)
+        for entry in segments.decode(segment):
+            self.index.add(entry)
         self.length += 1
         self._on_segment(self.length, segment)
 
@@ -180,28 +180,28 @@ class SeenLog:
         round_, size = _Round([], [], []), len(segments.FORMAT)
         pending: dict[bytes, bytes] = {}  # the keys that this round has granted so far
         while self._waiting:
-            size += segments.CLAIM_HEAD.size + len(self._waiting[0].claim.digests)
+            size += segments.ENTRY_HEAD.size + len(self._waiting[0].entry.digests)
             if round_.waiters and size > self._step_bytes:
                 break
             waiter = self._waiting.popleft()
-            flags, granted = self._decide(waiter.claim, pending)
+            flags, granted = self._decide(waiter.entry, pending)
             round_.waiters.append(waiter)
             round_.flags.append(flags)
             if granted:
-                round_.granted.append(Claim(waiter.claim.claimant, b"".join(granted)))
-                pending.update(dict.fromkeys(granted, waiter.claim.claimant))
+                round_.granted.append(Entry(waiter.entry.caller, b"".join(granted)))
+                pending.update(dict.fromkeys(granted, waiter.entry.caller))
         return round_
 
-    def _decide(self, claim: Claim, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
+    def _decide(self, entry: Entry, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
         """Return the answer for each key of a claim, and the keys that it must add to the log."""
-        digests, claimant = split_digests(claim.digests), claim.claimant
+        digests, caller = split_digests(entry.digests), entry.caller
         flags, granted = bytearray(), []
         for digest, stored in zip(digests, self.index.holders(digests), strict=True):
             holder = pending.get(digest, stored)
-            is_granted = holder is None or takes_over(claimant, holder)
+            is_granted = holder is None or takes_over(caller, holder)
             if is_granted:
                 granted.append(digest)
-            flags.append(is_granted or holder == claimant)
+            flags.append(is_granted or holder == caller)
         return bytes(flags), granted
 
 

@@ -7,7 +7,7 @@ from typing import ClassVar
 from dynamo_ray.core.values import value
 
 DIGEST_BYTES = 16
-CLAIMANT_BYTES = 24
+CALLER_BYTES = 24
 MAX_DIGESTS = 4096  # per message, which a coordinator handles in a few milliseconds
 
 
@@ -18,15 +18,15 @@ class AddKeys:
     KIND: ClassVar[int] = 82
     log: bytes  # the prefix of the exact keys that hold the set's log
     version: int  # of the exact key that names this log; a new one invalidates cached indexes
-    claimant: bytes  # first_seen/logic/callers.py
+    caller: bytes  # first_seen/logic/callers.py
     digests: bytes  # of the keys, all different
 
     @property
     def is_valid(self) -> bool:
-        fields = self.log, self.version, self.claimant, self.digests
+        fields = self.log, self.version, self.caller, self.digests
         return (
             tuple(map(type, fields)) == (bytes, int, bytes, bytes)
-            and len(self.claimant) == CLAIMANT_BYTES
+            and len(self.caller) == CALLER_BYTES
             and len(self.digests) <= MAX_DIGESTS * DIGEST_BYTES
             and not len(self.digests) % DIGEST_BYTES
         )
@@ -34,7 +34,7 @@ class AddKeys:
 
 @value
 class KeysAdded:
-    """The reply to a claim: one byte per key, which is 1 if this claimant is the first.
+    """The reply to a claim: one byte per key, which is 1 if this caller is the first.
 
     `flags` is None if the coordinator is still loading the log, and the client should ask again.
     """

@@ -1,7 +1,7 @@
 """The stored form of a set's log. Each segment is one exact key, which is written once.
 
 key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
-value    u8 format = 1, then for each claim: claimant (24 bytes) · u32 count · the digests
+value    u8 format = 1, then for each claim: caller (24 bytes) · u32 count · the digests
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dynamo_ray.first_seen.logic.messages import CLAIMANT_BYTES, DIGEST_BYTES
+from dynamo_ray.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
 
 FORMAT = b"\x01"
-CLAIM_HEAD = struct.Struct(f">{CLAIMANT_BYTES}sI")
-FIRST_SEGMENT = FORMAT + bytes(CLAIM_HEAD.size)
+ENTRY_HEAD = struct.Struct(f">{CALLER_BYTES}sI")
+FIRST_SEGMENT = FORMAT + bytes(ENTRY_HEAD.size)
 """A claim of no keys, with which a log begins unless an earlier release has created it."""
 
 
-class Claim(NamedTuple):
-    claimant: bytes
+class Entry(NamedTuple):
+    caller: bytes
     digests: bytes
 
 
@@ -33,27 +33,27 @@ def segment_key(log: bytes, number: int) -> bytes:
 
 def digests_that_fit(value_bytes: int) -> int:
     """Return how many digests one claim can have if its segment must fit in `value_bytes`."""
-    return max(1, (value_bytes - len(FORMAT) - CLAIM_HEAD.size) // DIGEST_BYTES)
+    return max(1, (value_bytes - len(FORMAT) - ENTRY_HEAD.size) // DIGEST_BYTES)
 
 
 def split_digests(digests: bytes) -> list[bytes]:
     return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
 
 
-def encode(claims: Iterable[Claim]) -> bytes:
+def encode(entries: Iterable[Entry]) -> bytes:
     parts = [FORMAT]
-    for claimant, digests in claims:
-        parts += CLAIM_HEAD.pack(claimant, len(digests) // DIGEST_BYTES), digests
+    for caller, digests in entries:
+        parts += ENTRY_HEAD.pack(caller, len(digests) // DIGEST_BYTES), digests
     return b"".join(parts)
 
 
-def decode(segment: bytes) -> list[Claim]:
-    claims, at = [], len(FORMAT)
-    while segment.startswith(FORMAT) and at + CLAIM_HEAD.size <= len(segment):
-        claimant, count = CLAIM_HEAD.unpack_from(segment, at)
-        start = at + CLAIM_HEAD.size
+def decode(segment: bytes) -> list[Entry]:
+    entries, at = [], len(FORMAT)
+    while segment.startswith(FORMAT) and at + ENTRY_HEAD.size <= len(segment):
+        caller, count = ENTRY_HEAD.unpack_from(segment, at)
+        start = at + ENTRY_HEAD.size
         at = start + count * DIGEST_BYTES
-        claims.append(Claim(claimant, segment[start:at]))
-    if not claims or at != len(segment):
+        entries.append(Entry(caller, segment[start:at]))
+    if not entries or at != len(segment):
         raise MalformedSegmentError
-    return claims
+    return entries

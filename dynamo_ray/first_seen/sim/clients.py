@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.first_seen.client import Call, digests_of
 from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, claimant
+from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
 from dynamo_ray.first_seen.logic.log import DAMAGED
 from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
@@ -114,7 +114,7 @@ class FirstSeenWorkload:
         try:
             if way == TASK:
                 self._attempts += 1
-                who = claimant(id_, self._attempts, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
+                who = caller(id_, self._attempts, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
                 call = Call(KEPT, digests_of(batch.keys), who, self._attempts)
                 flags = await exact._first_seen(call, timeout_s)
             else:

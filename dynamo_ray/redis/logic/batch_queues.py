@@ -47,17 +47,17 @@ class Row:
 class Request:
     """Rows that are sent to the coordinator together."""
 
-    __slots__ = ("generator", "ids", "lane", "rows", "sent_at")
+    __slots__ = ("batch_queue", "generator", "ids", "rows", "sent_at")
 
-    def __init__(self, lane: Lane, rows: list[Row], sent_at: float) -> None:
-        self.lane = lane
+    def __init__(self, batch_queue: BatchQueue, rows: list[Row], sent_at: float) -> None:
+        self.batch_queue = batch_queue
         self.rows = rows
         self.sent_at = sent_at
-        self.generator = lane.ids
+        self.generator = batch_queue.ids
         self.ids: list[bytes] = []
 
 
-class Lane:
+class BatchQueue:
     """A queue of rows of one kind: gets, inspections or writes (`Kind.SET`)."""
 
     def __init__(self, kind: Kind, limits: Limits, ids: IdGenerator | None = None) -> None:

@@ -26,7 +26,7 @@ from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.redis.logic.batch_queues import Lane, Request, Row
+from dynamo_ray.redis.logic.batch_queues import BatchQueue, Request, Row
 from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
 from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text, is_retried
 from dynamo_ray.redis.logic.jobs import Job
@@ -61,12 +61,17 @@ class Scheduler:
         self.finished: list[Job] = []
         self._client_id = client_id
         self._limits = limits
-        self._gets, self._inspections = Lane(Kind.GET, limits), Lane(Kind.INSPECT, limits)
-        self._writes = Lane(Kind.SET, limits, IdGenerator(client_id))
+        self._gets, self._inspections = (
+            BatchQueue(Kind.GET, limits),
+            BatchQueue(Kind.INSPECT, limits),
+        )
+        self._writes = BatchQueue(Kind.SET, limits, IdGenerator(client_id))
         # An id's timestamp also dates lifetimes and tombstones. So if one key demands another time,
         # because some client's clock is wrong, only the ids for that key are adjusted.
-        self._adjusted = Lane(Kind.SET, limits, IdGenerator(bytes(~b & 0xFF for b in client_id)))
-        self._lanes = self._gets, self._inspections, self._writes, self._adjusted
+        self._adjusted = BatchQueue(
+            Kind.SET, limits, IdGenerator(bytes(~b & 0xFF for b in client_id))
+        )
+        self._batch_queues = self._gets, self._inspections, self._writes, self._adjusted
         self._readers: dict[bytes, list[Job]] = {}  # not yet in a lane
         self._writers: dict[bytes, KeyQueue] = {}
         self._with_invalid_key: list[Job] = []
@@ -112,24 +117,24 @@ class Scheduler:
                 keys, self._due_keys = self._due_keys, []
                 for key in keys:
                     self._begin_turn(key)
-            for lane in self._lanes:
-                while lane.rows and lane.is_open(now):
-                    asks += self._send(lane)
+            for batch_queue in self._batch_queues:
+                while batch_queue.rows and batch_queue.is_open(now):
+                    asks += self._send(batch_queue)
             if not self._due_keys:
                 return asks
 
     def wakes_at(self) -> float | None:
         times: list[float | None] = [at for at, _ in self._paused]
-        for lane in self._lanes:
-            if lane.rows or (lane is self._gets and self._readers):
-                times.append(lane.opens_at)
+        for batch_queue in self._batch_queues:
+            if batch_queue.rows or (batch_queue is self._gets and self._readers):
+                times.append(batch_queue.opens_at)
         return min((at for at in times if at is not None), default=None)
 
     def on_reply(
         self, request: Request, reply: ExactDone | Refused, now: float, wall_ms: int
     ) -> None:
         self._set_time(now, wall_ms)
-        lane, rows = request.lane, request.rows
+        batch_queue, rows = request.batch_queue, request.rows
         failures: Sequence[Failure]
         if isinstance(reply, Refused):
             failures = [Failure(at, reply.code, 0, 0, reply.text) for at in range(len(rows))]
@@ -138,13 +143,15 @@ class Scheduler:
             failures = reply.failures
             largest = max(map(len, filter(None, reply.values)), default=0)
         codes = {failure.code for failure in failures}
-        lane.end(request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now)
+        batch_queue.end(
+            request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now
+        )
         if request.generator is not None:
             request.generator.end(request.ids)
             if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
                 self._adjust_ids(request, reply)
         for failure in failures:
-            self._on_failure(rows[failure.index], failure, lane.kind == Kind.SET)
+            self._on_failure(rows[failure.index], failure, batch_queue.kind == Kind.SET)
         if isinstance(reply, ExactDone):
             self._on_results(request, reply)
 
@@ -209,31 +216,31 @@ class Scheduler:
         is_adjusted = any(job.needs_cluster_time for job in row.jobs)
         (self._adjusted if is_adjusted else self._writes).rows.append(row)
 
-    def _send(self, lane: Lane) -> list[Ask]:
-        rows, now = lane.take(), self._now
+    def _send(self, batch_queue: BatchQueue) -> list[Ask]:
+        rows, now = batch_queue.take(), self._now
         for row in [row for row in rows if row.jobs[0].deadline < now]:
-            if lane.kind == Kind.SET:  # its value may include the changes of the late jobs
+            if batch_queue.kind == Kind.SET:  # its value may include the changes of the late jobs
                 rows.remove(row)
                 self._retry(row, OVERLOADED, is_immediate=True)
             elif not self._drop_late(row, OVERLOADED):
                 rows.remove(row)
         if not rows:
             return []
-        request, keys, count = lane.begin(rows, now), [row.key for row in rows], len(rows)
-        if lane.ids is None:
-            nothing, ids = [None] * count, [b"" if lane.kind == Kind.GET else NO_ID] * count
+        request, keys, count = batch_queue.begin(rows, now), [row.key for row in rows], len(rows)
+        if batch_queue.ids is None:
+            nothing, ids = [None] * count, [b"" if batch_queue.kind == Kind.GET else NO_ID] * count
             message = ClientExact(
-                keys, [lane.kind.value] * count, nothing, nothing, [0] * count, ids
+                keys, [batch_queue.kind.value] * count, nothing, nothing, [0] * count, ids
             )
             return [Ask(request, message)]
-        request.ids = lane.ids.begin(self._wall_ms, count)
+        request.ids = batch_queue.ids.begin(self._wall_ms, count)
         kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
         ttls_ms = [_ttl_ms(expiry_ms, self._wall_ms) if expiry_ms else 0 for expiry_ms in expiries]
         fields = [*map(int, kinds)], values, conditions, ttls_ms, request.ids
-        return [Ask(request, ClientExact(keys, *fields, lane.ids.settled_ms))]
+        return [Ask(request, ClientExact(keys, *fields, batch_queue.ids.settled_ms))]
 
     def _on_results(self, request: Request, reply: ExactDone) -> None:
-        kind, limits, wall_ms = request.lane.kind, self._limits, self._wall_ms
+        kind, limits, wall_ms = request.batch_queue.kind, self._limits, self._wall_ms
         results = zip(
             request.rows, reply.ends, reply.versions, reply.values, reply.left_ms, strict=True
         )
@@ -282,7 +289,7 @@ class Scheduler:
     def _adjust_ids(self, request: Request, reply: ExactDone) -> None:
         assert self._adjusted.ids is not None
         # Only a refusal of its own ids may set the generator back, or they would look settled.
-        self._adjusted.ids.learn(reply.clock, self._wall_ms, request.lane is self._adjusted)
+        self._adjusted.ids.learn(reply.clock, self._wall_ms, request.batch_queue is self._adjusted)
         for failure in reply.failures:
             for job in request.rows[failure.index].jobs if failure.code == Code.EXPIRED else ():
                 job.needs_cluster_time = True

@@ -23,7 +23,13 @@ from typing import Any, NoReturn
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.lua.interpreter import Interpreter
-from dynamo_ray.redis.lua.messages import LOADED_CODE, NO_MEMORY_EXIT, Channel, End, Inputs
+from dynamo_ray.redis.lua.messages import (
+    LOADED_CODE,
+    NO_MEMORY_EXIT,
+    Channel,
+    Inputs,
+    ScriptOutcome,
+)
 from dynamo_ray.redis.lua.script_commands import ScriptCommands
 from dynamo_ray.redis.lua.values import MAX_JSON_DEPTH, MAX_PROCESS_BYTES
 from dynamo_ray.redis.replies import bytes_of
@@ -73,7 +79,7 @@ def _work(channel: Channel, interpreter: Interpreter) -> NoReturn:
 
 def _answer(
     interpreter: Interpreter, left_s: float, source: bytes, fields: list[Any] | None
-) -> tuple[End, Any, Any, float]:
+) -> tuple[ScriptOutcome, Any, Any, float]:
     inputs = Inputs(*fields) if fields else None
     commands = _commands(inputs) if inputs else None
     cell = commands.cell if commands else None
@@ -81,15 +87,20 @@ def _answer(
     signal.setitimer(signal.ITIMER_PROF, max(left_s, 0.001))
     began = thread_time()
     try:
-        script, end, result = interpreter.compile(source), End.DONE, None
+        script, outcome, result = interpreter.compile(source), ScriptOutcome.DONE, None
         if inputs and commands:
-            end, result = interpreter.run(script, inputs.keys, inputs.arguments, commands.run)
+            outcome, result = interpreter.run(script, inputs.keys, inputs.arguments, commands.run)
     except CommandError as error:
-        end, result = End.DONE, {b"err": bytes_of(str(error))}
+        outcome, result = ScriptOutcome.DONE, {b"err": bytes_of(str(error))}
     cpu_s = thread_time() - began
     signal.setitimer(signal.ITIMER_PROF, 0)
     after = cell and cell.save()
-    return end, result, after if end == End.DONE and after != before else None, cpu_s
+    return (
+        outcome,
+        result,
+        after if outcome == ScriptOutcome.DONE and after != before else None,
+        cpu_s,
+    )
 
 
 def _commands(inputs: Inputs) -> ScriptCommands:

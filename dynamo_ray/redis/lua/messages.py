@@ -35,7 +35,7 @@ class Inputs(NamedTuple):
     wall_s: float
 
 
-class End(IntEnum):
+class ScriptOutcome(IntEnum):
     """How a script has ended.
 
     The request is (CPU time left, source, Inputs or None to only compile). The answer is (End, its

@@ -54,7 +54,7 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
 from dynamo_ray.first_seen.logic.messages import AddKeys
-from dynamo_ray.first_seen.server import ClaimRequests
+from dynamo_ray.first_seen.server import FirstSeenRequests
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.port import RedisPort
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
@@ -88,7 +88,7 @@ class CoordinatorServer(Member):
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
         self.exact = EffectRunner(self, self.exact_requests)
-        self.claims = ClaimRequests(self.ask, settings)
+        self.claims = FirstSeenRequests(self.ask, settings)
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
         self.watches = WatchRunner(self)

@@ -86,7 +86,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         yield module, {"DELTA_THRESHOLD": 0}
     yield gc, {"ID_RETENTION_MS": plan.tombstone_ms}
     yield locality, {"BUSY_RATE": plan.busy_rate}
-    yield policy, {"FOLD_PERIOD": plan.fold_period, "SMALL_BYTES": plan.small_bytes}
+    yield policy, {"COMPACTION_PERIOD": plan.compaction_period, "SMALL_BYTES": plan.small_bytes}
 
     def has_fast_path() -> bool:
         return plan.native and cluster.current_level() == LATEST

@@ -24,7 +24,7 @@ from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.core.settings import Settings
 from tests.cli.conftest import known_as
-from tests.crdt.samples import UNREADABLE, unfolded_set
+from tests.crdt.samples import UNREADABLE, uncompacted_set
 from tests.support.loopback import Threaded
 
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
@@ -59,7 +59,7 @@ def other(tmp_path: Path, at_home) -> Iterator[Threaded]:
 
 
 def fill(client: Client, prefix: str) -> None:
-    unfolded_set(client, prefix + "cart")
+    uncompacted_set(client, prefix + "cart")
     user = client.shared_dict(prefix + "user")
     user.update(name="Zoë")
     user.set("tags").add("admin")
@@ -154,7 +154,7 @@ def test_plain_value_beside_a_shared_one_is_a_conflict_of_two(dr, client, key):
 
 @pytest.mark.parametrize("bad", UNREADABLE)
 def test_unreadable_value_is_passed_through_by_get_and_dump(dr, client, key, bad, tmp_path):
-    unfolded_set(client, key + "a")
+    uncompacted_set(client, key + "a")
     client.put(key + "a", UNREADABLE[bad], CONCURRENT)
     client.put(key + "b", UNREADABLE[bad])
     client.shared_flag(key + "c").set()
@@ -219,7 +219,7 @@ def test_force_overwrites_and_deletes_a_shared_value(dr, client, key):
 
 
 def test_put_of_an_encoded_shared_value_copies_it(dr, client, key):
-    unfolded_set(client, key + "a")
+    uncompacted_set(client, key + "a")
     client.shared_set(key + "b").add("old")
     assert dr("put", key + "b", "-", stdin=client.get(key + "a").value).code == 0
     assert dr("get", key + "b").json == ["bread", "milk", "tea"]
@@ -325,7 +325,7 @@ def test_restore_merges_with_a_set_that_another_cluster_has_under_the_same_key(
 ):
     found = ClusterInternals(other.cluster.config, other.cluster.view(), other.cluster.secrets)
     monkeypatch.setattr(cli.repair.backup, "internals_of", {"other": found}.__getitem__)
-    unfolded_set(client, key)
+    uncompacted_set(client, key)
     backup = dr("backup", "create", str(tmp_path / "backups"), "-c", "carts").out.decode().strip()
     with client_of(other) as elsewhere:
         elsewhere.shared_set(key).add("rice")

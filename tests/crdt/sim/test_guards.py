@@ -12,7 +12,7 @@ from dynamo_ray.client.results import Found, state_of
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import Kind, State, encode
 from dynamo_ray.crdt import change_queue, encoding, key
-from dynamo_ray.crdt.logic import folding
+from dynamo_ray.crdt.logic import compaction
 from dynamo_ray.crdt.logic.combining import Combination
 from dynamo_ray.crdt.logic.value import addition
 from dynamo_ray.crdt.sim.clients import RecordingClient
@@ -38,7 +38,7 @@ HOT = Plan(
     fault_count=0,
     weather=LinkQuality(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
 )
-NO_FOLDS = replace(HOT, small_bytes=0)
+NO_COMPACTIONS = replace(HOT, small_bytes=0)
 UNNAMED = Dot(b"unnamed", 0)
 
 
@@ -79,17 +79,17 @@ def entries_are_named_by_their_own_put(patch):
 
 
 def reservations_count_as_seen(patch):
-    patch.setattr(folding, "is_reservation", lambda version: False)
+    patch.setattr(compaction, "is_reservation", lambda version: False)
 
 
 def writers_are_forgotten_at_once(patch):
     def forgettable(merged, *_):
         return {writer for writer, part in merged.parts.items() if not part.entries}
 
-    patch.setattr(folding, "_forgettable", forgettable)
+    patch.setattr(compaction, "_forgettable", forgettable)
 
 
-def timeouts_of_folds_are_reported_as_failures(patch):
+def timeouts_of_compactions_are_reported_as_failures(patch):
     _write_back = AsyncClient._write_back
 
     async def write_back_or_fail(*args):
@@ -121,7 +121,7 @@ GUARDS = (
         "one-name",
         "entries are named by a reservation, not by the dot of their own put",
         entries_are_named_by_their_own_put,
-        NO_FOLDS,
+        NO_COMPACTIONS,
     ),
     Guard("one-name", "a fold does not count reservations as seen", reservations_count_as_seen),
     Guard(
@@ -132,7 +132,7 @@ GUARDS = (
     Guard(
         "known-outcomes",
         "a change of a shared value whose fold may have been applied is reported as unknown",
-        timeouts_of_folds_are_reported_as_failures,
+        timeouts_of_compactions_are_reported_as_failures,
         replace(HOT, w=3, timeout_ms=300),
         "failures_invisible",
     ),
@@ -167,6 +167,6 @@ def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
 
 def test_naming_entries_by_their_own_put_fails_only_if_puts_are_minted_twice(monkeypatch):
     entries_are_named_by_their_own_put(monkeypatch)
-    result = run_seed(1, replace(NO_FOLDS, weather=Plan().weather), (), ladder=False)
+    result = run_seed(1, replace(NO_COMPACTIONS, weather=Plan().weather), (), ladder=False)
     assert result.ok, result.report()
     assert result.shared.acknowledged > 20 and not result.shared.changes_minted_twice

@@ -101,7 +101,7 @@ def jobs_join_reads_in_flight(patch):
     add = Scheduler.add
 
     def joining(self, job, writes):
-        for request in self._lanes[Kind.GET]._in_flight:
+        for request in self._batch_queues[Kind.GET]._in_flight:
             for row in request.rows:
                 if row.key == job.steps[0].key and row.holds_key == writes:
                     row.jobs.append(job)

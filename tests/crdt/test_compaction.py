@@ -9,7 +9,7 @@ from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import mark_of
 from dynamo_ray.crdt.encoding import decode, encode
-from dynamo_ray.crdt.logic import folding, policy
+from dynamo_ray.crdt.logic import compaction, policy
 from dynamo_ray.crdt.logic.names import reserved_dot
 from dynamo_ray.crdt.logic.value import Kind
 from tests.crdt.model import Call
@@ -18,7 +18,7 @@ WRITER, OTHER = b"\x01" * 30, b"\x02" * 30
 MARK = mark_of(bytes(16), b"p" * 16)
 
 
-def fold_at(copies, node):
+def compact_at(copies, node):
     """Replace the siblings at `node` by one value, with a change that leaves no entry."""
     copies.run(copies.set.add("scratch"), node)
     with pytest.MonkeyPatch.context() as patch:
@@ -58,7 +58,7 @@ def test_reservation_that_is_recognised_by_its_mark_alone_is_made_again(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     written, delta = copies.mint(first, 0, again=True)
     assert delta is None and reserved_dot(version.decode_clock(written.context[CLOCK_AT:])) is None
     call.answer(written)
@@ -95,7 +95,7 @@ def test_reservation_that_was_minted_twice_names_the_entries_once(copies, either
 def test_addition_survives_a_fold_that_replaced_its_reservation(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.finish(call, 1)
     assert copies.shows(0, 1) == {"milk"}
 
@@ -104,10 +104,10 @@ def test_addition_survives_a_fold_that_read_its_reservation_as_hidden(copies):
     call = Call(copies.set.add("milk"))
     reservation = copies.step(call, 0)
     copies.mint(reservation, 1, again=True)
-    fold_at(copies, 1)
+    compact_at(copies, 1)
     copies.copy(0, 1)
     assert len(hidden_at(copies, 1)) == 1
-    fold_at(copies, 1)
+    compact_at(copies, 1)
     copies.finish(call, 2)
     assert copies.shows(1, 2) == {"milk"}
 
@@ -119,11 +119,11 @@ def test_addition_survives_the_pruning_of_its_reservations_writer(copies, either
     copies.run(copies.set.discard("eggs"))
     for _ in range(2):
         copies.restart(0)
-        fold_at(copies, 0)
+        compact_at(copies, 0)
         copies.prune()
     copies.finish(call, 1)
     copies.converge()
-    fold_at(copies, 1)
+    compact_at(copies, 1)
     assert copies.shows(1) == {"milk"}
 
 
@@ -131,7 +131,7 @@ def test_other_dots_count_as_seen_so_that_a_writer_has_one_span(copies, either_w
     for item in range(20):
         copies.run(copies.set.add(item))
         copies.run(copies.set.discard(item))
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     (part,) = copies.value(0).parts.values()
     assert len(part.seen) == 1
 
@@ -139,15 +139,15 @@ def test_other_dots_count_as_seen_so_that_a_writer_has_one_span(copies, either_w
 def test_abandoned_reservation_leaves_a_gap_until_its_writer_is_pruned(copies):
     for _ in range(10):
         copies.step(Call(copies.set.add("never")), 0)
-        fold_at(copies, 0)
+        compact_at(copies, 0)
     writer = writer_at(copies, 0)
     copies.prune()
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert len(copies.value(0).parts[writer].seen) == 10
     copies.restart(0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.prune()
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert writer not in copies.value(0).parts
 
 
@@ -157,11 +157,11 @@ def test_abandoned_reservation_leaves_a_gap_until_its_writer_is_pruned(copies):
 def test_writer_is_remembered_while_an_old_copy_may_exist(copies):
     copies.run(copies.set.add("milk"))
     copies.copy(0, 1)
-    fold_at(copies, 1)  # a sibling that the removal does not replace
+    compact_at(copies, 1)  # a sibling that the removal does not replace
     copies.run(copies.set.discard("milk"))
     for _ in range(3):
         copies.restart(0)
-        fold_at(copies, 0)
+        compact_at(copies, 0)
     assert copies.shows(0, 1) == set()
 
 
@@ -170,7 +170,7 @@ def pruned_with_an_item(copies):
     copies.run(copies.set.add("milk"))
     writer = writer_at(copies, 0)
     copies.restart(0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.prune()
     assert writer not in version.decode(copies.states[0]).clock.vector
     return writer
@@ -178,7 +178,7 @@ def pruned_with_an_item(copies):
 
 def test_pruned_writer_keeps_its_entries(copies):
     pruned_with_an_item(copies)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert copies.shows(0) == {"milk"}
 
 
@@ -186,26 +186,26 @@ def test_writer_that_the_clock_still_has_is_not_forgotten(copies):
     writers = []
     for node in range(3):
         copies.converge()
-        fold_at(copies, node)
+        compact_at(copies, node)
         writers.append(writer_at(copies, node))
     copies.step(Call(copies.set.add("later")), 1)  # the reservation keeps its writer in the clock
     copies.prune()
-    fold_at(copies, 2)
+    compact_at(copies, 2)
     assert sorted(copies.value(2).parts) == writers[1:]
 
 
 def test_removal_after_the_pruning_is_remembered_until_the_next_pruning(copies, either_way):
     writer = pruned_with_an_item(copies)
-    fold_at(copies, 1)
+    compact_at(copies, 1)
     copies.run(copies.set.discard("milk"))
-    fold_at(copies, 0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
+    compact_at(copies, 0)
     assert copies.shows(0, 1) == set()
     copies.converge()
     copies.restart(0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.prune()
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert writer not in copies.value(0).parts
 
 
@@ -215,7 +215,7 @@ def test_pruned_writer_is_remembered_if_another_sibling_has_more_of_its_names(co
     copies.step(call, 0)
     copies.run(copies.set.discard("eggs"))
     copies.restart(0)
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.prune()
     copies.finish(call, 1)
     with pytest.MonkeyPatch.context() as patch:
@@ -223,7 +223,7 @@ def test_pruned_writer_is_remembered_if_another_sibling_has_more_of_its_names(co
         removal = Call(copies.set.discard("milk"))
         copies.step(removal, 1)
     copies.finish(removal, 0)  # node 0 has the removal, but not the addition
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert copies.shows(1) == {"milk"} and copies.shows(0, 1) == set()
 
 
@@ -247,7 +247,7 @@ def test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back(copies
     copies.restart(0)
     copies.run(copies.set.clear())
     copies.prune()
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.finish(paused, 0)
     assert copies.shows(0) == {"milk"}
 
@@ -260,7 +260,7 @@ def test_limit_backup_from_before_the_pruning_brings_an_item_back(copies):
     copies.receive(0, backup)
     assert copies.shows(0) == set()
     copies.prune()
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     copies.receive(0, backup)
     assert copies.shows(0) == {"milk"}
 
@@ -277,26 +277,29 @@ def test_repeated_additions_with_restarts_keep_the_value_small(copies):
             copies.restart(node)
         copies.run(copies.set.update(items), node)
         if repeat % 10 == 9:
-            fold_at(copies, node)
+            compact_at(copies, node)
             most = max(most, len(list(copies.value(node).entries())))
             assert copies.shows(node) == set(items)
-    assert most <= 2 * len(items) + folding.SPARE_REPEATS
+    assert most <= 2 * len(items) + compaction.SPARE_REPEATS
 
 
 def test_flag_that_is_set_again_and_again_stays_small(copies):
     for _ in range(700):
         copies.run(copies.flag.set())
-    assert len(list(copies.value(0).entries())) <= folding.SPARE_REPEATS + 2 * policy.FOLD_PERIOD
+    assert (
+        len(list(copies.value(0).entries()))
+        <= compaction.SPARE_REPEATS + 2 * policy.COMPACTION_PERIOD
+    )
     copies.run(copies.flag.clear())
     assert copies.shows(0) is False
 
 
 def test_few_repeats_are_not_thinned(copies):
     for _ in range(3):
-        copies.run(copies.set.update(range(folding.SPARE_REPEATS)))
+        copies.run(copies.set.update(range(compaction.SPARE_REPEATS)))
     state = version.decode(copies.states[0])
-    folded = decode(encode(folding.fold(Kind.SET, state, decode)))
-    assert len(list(folded.entries())) == 3 * folding.SPARE_REPEATS
+    compacted = decode(encode(compaction.compact(Kind.SET, state, decode)))
+    assert len(list(compacted.entries())) == 3 * compaction.SPARE_REPEATS
 
 
 def test_removal_removes_the_repeats_that_a_fold_would_thin_out(copies, either_way):
@@ -316,7 +319,7 @@ def test_thinning_keeps_the_addition_that_came_after_a_removal(copies, restarts)
     if restarts:
         copies.restart(0)
     copies.run(copies.set.update(items))
-    fold_at(copies, 0)
+    compact_at(copies, 0)
     assert len(list(copies.value(0).entries())) == len(items)
     assert copies.shows(0, 1) == set(items)
 
@@ -329,6 +332,6 @@ def test_thinning_keeps_the_newest_addition_of_each_node(copies, early, late):
     copies.converge()
     copies.run(copies.set.clear(), 2)
     copies.run(copies.set.update(items), late)
-    fold_at(copies, late)
+    compact_at(copies, late)
     assert len(list(copies.value(late).entries())) == 2 * len(items)
     assert copies.shows(late, 2) == set(items)

@@ -18,7 +18,7 @@ from dynamo_ray.crdt.logic.value import Entry, Kind, Value, having_seen, merge, 
 SPARE_REPEATS = 256  # repeated entries that are always kept
 
 
-def fold(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
+def compact(kind: Kind, state: State, decode: Callable[[bytes], Value]) -> Value:
     """Return the merge of a key's siblings, to be written with the context of the read `state`."""
     # The dot of a reservation must stay unseen: its entries may be on their way, or on a node that
     # is down, and a state that had seen their names would remove them. No other dot names an entry,
