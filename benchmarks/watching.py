@@ -26,7 +26,7 @@ from dynamo_ray.core.metrics.families import FAMILIES, HISTOGRAM
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.exposition import render_metrics
 from dynamo_ray.monitor.history import HOUR_S, History
-from dynamo_ray.monitor.samples import Reading
+from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 LOOKS = 20
@@ -59,7 +59,7 @@ class Watched(Cluster):
         }
 
 
-async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Reading]:
+async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Sample]:
     """Time each polling method. Return (CPU milliseconds per poll by method, last reading)."""
     cluster, history = Watched(nodes, CALM), History()
     taken: Looks = {}
@@ -86,7 +86,7 @@ async def _times(poll: Callable[[], Awaitable[Any]]) -> None:
         await poll()
 
 
-def hour_bytes(latest: Reading) -> int:
+def hour_bytes(latest: Sample) -> int:
     """Return the memory used by an hour of synthetic metrics history that starts at `latest`."""
     rng, history, metrics = Random(7), History(), latest.metrics
     before = resident_bytes()

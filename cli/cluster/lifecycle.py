@@ -22,7 +22,7 @@ from ..interrupts import signals_ignored, signals_interrupt
 from ..options import JSON, Change, Target, argument, flag, known_clusters, running_clusters
 from . import redis_port
 from .setting_values import StartOptions
-from .start_options import Shape, SiteOptions
+from .start_options import SiteOptions, StartFlags
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.directory import StartArguments
@@ -38,7 +38,7 @@ NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_cl
 
 
 def start(
-    shape: StartOptions,
+    flags: StartOptions,
     site: SiteOptions,
     change: Change,
     name: str | None = argument(
@@ -55,7 +55,7 @@ def start(
 
     name = name or _name_to_start(site.data_dir)
     with nullcontext() if change.dry_run else starting(name, name, wait=exist_ok):
-        _start(name, shape, site, exist_ok, as_json, change)
+        _start(name, flags, site, exist_ok, as_json, change)
 
 
 def _name_to_start(folder: Path | None) -> str:
@@ -82,7 +82,7 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(
-    name: str, shape: Shape, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
+    name: str, flags: StartFlags, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
     from dynamo_ray.cluster.directory import (
         check_encryption,
@@ -102,7 +102,7 @@ def _start(
 
     old = load_profile(name)
     if old and _is_up(old):
-        port, follow = shape.arguments().redis_port, shape.arguments().follow_machines
+        port, follow = flags.arguments().redis_port, flags.arguments().follow_machines
         if not exist_ok and not port and follow is None:
             raise CommandError(
                 Exit.REFUSED,
@@ -112,12 +112,12 @@ def _start(
         _check_same_place(old, site)
         if old.data_dir:
             # Called only to reject options that conflict with the cluster's settings.
-            _plan(name, shape.arguments(), Path(old.data_dir))
+            _plan(name, flags.arguments(), Path(old.data_dir))
             there = read_stored(Path(old.data_dir))
             if there is not None:
-                shape.arguments().plain().check(there.config)
+                flags.arguments().plain().check(there.config)
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
-            shape.arguments().check_running(name, *kept)
+            flags.arguments().check_running(name, *kept)
         if follow is not None:
             _set_following(name, old, follow, change)
         if port:
@@ -131,21 +131,21 @@ def _start(
     if ray_address:
         from dynamo_ray.cluster import lifecycle
 
-        render.log(_plan(name, lifecycle.planned(shape.arguments(), folder, ray_address), folder))
+        render.log(_plan(name, lifecycle.planned(flags.arguments(), folder, ray_address), folder))
     else:
-        render.log(_plan(name, shape.arguments(), folder))
+        render.log(_plan(name, flags.arguments(), folder))
         check_not_running(folder, name)
         check_writable(folder)
         check_host(site.host or "127.0.0.1")
-        check_encryption(folder, shape.arguments(), site.host or "127.0.0.1")
-        check_free(shape.arguments(), site.host or "127.0.0.1")
+        check_encryption(folder, flags.arguments(), site.host or "127.0.0.1")
+        check_free(flags.arguments(), site.host or "127.0.0.1")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
         if as_json:
             plan = {"name": name, "data_dir": str(folder), "ray_address": ray_address}
             render.show_json({"dry_run": True, **plan})
         return None
-    begin = partial(_start_members, name, shape, site, folder, exist_ok)
+    begin = partial(_start_members, name, flags, site, folder, exist_ok)
     if ray_address:
         begin(ray_address)
     else:
@@ -195,20 +195,20 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
         config = arguments.config(name)
     settings, count = config.settings, len(config.members)
     quorums = f"N={settings.n} R={settings.r} W={settings.w}"
-    shape = f"{quorums}, {settings.durability}"
+    flags = f"{quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
-        shape += ", encrypted"
+        flags += ", encrypted"
     if port := arguments.redis(redis_port_in(folder)):
-        shape += f", Redis port {port}"
+        flags += f", Redis port {port}"
     on = Counter(member.machine for member in config.members if member.machine)
     several = max(on.values(), default=1) > 1
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
     where = f" on {', '.join(named)}" if on else ""
     if is_new:
         nodes = f"{count} node{'s' * (count != 1)}"
-        plan = f"cluster {name}: {nodes}, {shape}; new, its data in {folder}{where}"
+        plan = f"cluster {name}: {nodes}, {flags}; new, its data in {folder}{where}"
     else:  # the charter has only the first nodes, which may have changed since
-        plan = f"cluster {name}: starts again, from its data in {folder} ({shape})"
+        plan = f"cluster {name}: starts again, from its data in {folder} ({flags})"
     if is_new and settings.n == 1:
         plan += (
             "\neach key is on one node only, and this cannot change; for copies start a new "
@@ -219,17 +219,17 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
 
 
 def _start_members(
-    name: str, shape: Shape, site: SiteOptions, folder: Path, exist_ok: bool, ray_address: str
+    name: str, flags: StartFlags, site: SiteOptions, folder: Path, exist_ok: bool, ray_address: str
 ) -> None:
     import dynamo_ray
 
-    arguments = shape.arguments()
+    arguments = flags.arguments()
     with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
         dynamo_ray.start(
             name,
             nodes=arguments.nodes,
             zones=arguments.zones,
-            coordinators=shape.coordinators,
+            coordinators=flags.coordinators,
             data_dir=folder,
             host=site.host,
             exist_ok=exist_ok,

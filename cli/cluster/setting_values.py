@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..exits import UsageError
 from ..options import option
-from .start_options import Shape
+from .start_options import StartFlags
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.directory import StartArguments
@@ -21,7 +21,7 @@ def setting_names(incomplete: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class StartOptions(Shape):
+class StartOptions(StartFlags):
     """The options of `start`, with `--set` for the settings that have no option of their own."""
 
     values: list[str] | None = option(  # noqa: RUF009 (frozen)
@@ -32,7 +32,7 @@ class StartOptions(Shape):
     )
 
     def arguments(self) -> StartArguments:
-        arguments = Shape.arguments(self)
+        arguments = StartFlags.arguments(self)
         texts = [f"{name}={value}" for name, value in arguments.settings.items()]
         return replace(arguments, settings=parse_settings([*texts, *(self.values or ())]))
 

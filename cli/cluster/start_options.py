@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class StartFlags:
     PANEL = "Shape"
 
     nodes: int | None = option(

@@ -32,11 +32,11 @@ class DemoPage:
 
     def note(self, sentence: str) -> None:
         if self._service is not None:
-            self._service.watch.notes.append((time.time(), sentence))
+            self._service.poller.notes.append((time.time(), sentence))
 
     def end(self, sentence: str) -> None:
-        if self._service is not None and not self._service.watch.ended:
-            self._service.watch.ended = sentence
+        if self._service is not None and not self._service.poller.ended:
+            self._service.poller.ended = sentence
 
     def stop(self) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -60,10 +60,10 @@ class DemoPage:
 
         while (profile := load_profile(self._name)) is None:
             if self._service is not None:
-                self._service.watch.problem = "its nodes are being started"
+                self._service.poller.problem = "its nodes are being started"
             await asyncio.sleep(POLL_S)
-        way = ConnectArguments(self._name, ",".join(profile.addresses), profile.token)
-        client, token = await open_with_token(way, members_only=True)
+        arguments = ConnectArguments(self._name, ",".join(profile.addresses), profile.token)
+        client, token = await open_with_token(arguments, members_only=True)
         return client.session, token
 
 

@@ -102,10 +102,10 @@ async def watch_token(target: Target) -> str:
     from dynamo_ray.cluster.connecting import open_with_token
     from dynamo_ray.monitor.access import token_for
 
-    configured, way = token_from_env(), connect_args(target)
-    if configured or way.token:
-        return configured or token_for(way.token or "")
-    client, token = await open_with_token(way, members_only=True)
+    configured, arguments = token_from_env(), connect_args(target)
+    if configured or arguments.token:
+        return configured or token_for(arguments.token or "")
+    client, token = await open_with_token(arguments, members_only=True)
     await client.close(0.2)
     return token_for(token)
 
@@ -130,6 +130,6 @@ async def _serve(target: Target, host: str, port: int) -> None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOG_INTERVAL_S):
                     await stopped.wait()
-            if service.watch.status_text != last_message:
-                last_message = service.watch.status_text
+            if service.poller.status_text != last_message:
+                last_message = service.poller.status_text
                 render.log(last_message)

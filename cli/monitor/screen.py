@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
     from dynamo_ray.monitor.history import Run
-    from dynamo_ray.monitor.summary import MemberRow, Story
+    from dynamo_ray.monitor.summary import MemberRow, Summary
 
 SHOWN_S, MIN_SHOWN_S, LATE_S = 120.0, 30.0, 2.0
 BLOCKS = "▁▂▃▄▅▆▇█"
@@ -128,7 +128,7 @@ class Axis(NamedTuple):
 
 
 def render_screen(
-    story: Story,
+    summary: Summary,
     columns: Columns,
     runs: Runs,
     width: int,
@@ -137,28 +137,28 @@ def render_screen(
 ) -> list[Text]:
     from rich.text import Text
 
-    name_width = max(8, *(len(row.name) for row in story.members))
+    name_width = max(8, *(len(row.name) for row in summary.members))
     cells, used = [], name_width + 2 + 10
     for place, cell in enumerate(TABLE_COLUMNS):
         fits = width - used - cell.width - 4 >= max(AXIS, width // 3)
         if place < MIN_COLUMNS or (
-            fits and any(cell.render(row) != UNKNOWN for row in story.members)
+            fits and any(cell.render(row) != UNKNOWN for row in summary.members)
         ):
             cells.append(cell)
             used += cell.width + 2
-    shown_s = min(SHOWN_S, max(MIN_SHOWN_S, story.at - story.began_at))
-    axis = Axis(story.at, max(8, min(int(SHOWN_S), width - used - 2)), shown_s)
-    top = [*_head(story, width), [], *_graphs(story, columns, axis, used)]
+    shown_s = min(SHOWN_S, max(MIN_SHOWN_S, summary.at - summary.began_at))
+    axis = Axis(summary.at, max(8, min(int(SHOWN_S), width - used - 2)), shown_s)
+    top = [*_head(summary, width), [], *_graphs(summary, columns, axis, used)]
     heads: list[StyledText] = [("MEMBER".ljust(name_width + 2) + "STATE".ljust(10), "dim")]
     heads += [(f"  {cell.head:>{cell.width}}", "dim") for cell in cells]
     began = f"{duration(shown_s)} ago"
     heads.append((f"  {began}{'now':>{max(4, axis.width - len(began))}}", "dim"))
-    events = [*_events(story)]
-    heals = [*_heals(story)][:3]
+    events = [*_events(summary)]
+    heals = [*_heals(summary)][:3]
     free_lines = height - len(top) - 1 - len(heals) - min(len(events), 3) - 2
-    rows = _visible_members(story.members, max(2, free_lines))
+    rows = _visible_members(summary.members, max(2, free_lines))
     members = [_member(row, runs, axis, cells, name_width) for row in rows]
-    if rest := len(story.members) - len(rows):
+    if rest := len(summary.members) - len(rows):
         members.append([(f"and {rest} more", "dim")])
     below = [*heals, *events]
     free_lines = height - len(top) - 1 - len(members) - 2
@@ -174,28 +174,30 @@ def render_screen(
     return shown
 
 
-def _head(story: Story, width: int) -> Iterator[list[StyledText]]:
+def _head(summary: Summary, width: int) -> Iterator[list[StyledText]]:
     from textwrap import wrap
 
-    settings = story.settings
+    settings = summary.settings
     shape = "N={n} R={r} W={w}   {partitions} partitions".format_map(settings)
     shape += "   encrypted" * bool(settings["encrypted"])
-    clock = time.strftime("%H:%M:%S", time.localtime(story.at))
-    gap = max(3, width - len(story.name) - 3 - len(shape) - len(clock))
-    yield [(story.name, "bold"), (f"   {shape}", "dim"), (" " * gap + clock, "dim")]
-    sign, colour = SIGNS.get(story.verdict.level, TROUBLE)
-    first, *more = wrap(story.verdict.sentence, max(20, width - 2)) or [""]
+    clock = time.strftime("%H:%M:%S", time.localtime(summary.at))
+    gap = max(3, width - len(summary.name) - 3 - len(shape) - len(clock))
+    yield [(summary.name, "bold"), (f"   {shape}", "dim"), (" " * gap + clock, "dim")]
+    sign, colour = SIGNS.get(summary.health.level, TROUBLE)
+    first, *more = wrap(summary.health.sentence, max(20, width - 2)) or [""]
     yield [(f"{sign} ", colour), (first, f"bold {colour}")]
     for line in more:
         yield [(f"  {line}", f"bold {colour}")]
-    for line in wrap(story.verdict.more, max(20, width - 2)):
+    for line in wrap(summary.health.more, max(20, width - 2)):
         yield [(f"  {line}", "")]
 
 
-def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[list[StyledText]]:
+def _graphs(
+    summary: Summary, columns: Columns, axis: Axis, used: int
+) -> Iterator[list[StyledText]]:
     reads, writes = (axis.spread(columns, name, _mean) for name in ("reads", "writes"))
     sums = [None if r is None else r + (w or 0) for r, w in zip(reads, writes, strict=True)]
-    now = story.now
+    now = summary.now
     rate = UNKNOWN if now.reads is None else f"{now.reads + (now.writes or 0):,.0f}/s"
     p99 = UNKNOWN if now.p99_s is None else latency(now.p99_s)
     for what, number, drawn, style in (
@@ -207,7 +209,7 @@ def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[l
     if any(failed):
         drawn = _sparkline([number or None for number in failed], 0.0)
         yield [("failed", ""), (f"{now.failed:,}".rjust(used - 6), "bold"), (f"  {drawn}", "red")]
-    if redis := story.redis:
+    if redis := summary.redis:
         what = f"Redis, {pluralize(redis.connections, 'connection')}"
         rate = UNKNOWN if redis.rate is None else f"{redis.rate:,.0f}/s"
         where = ", ".join(redis.urls) or f"port {redis.port}, not listening"
@@ -266,15 +268,15 @@ def _track(runs: Sequence[Run], axis: Axis) -> list[StyledText]:
     return [GONE if not state else TRACKS.get(state, OTHER) for state in states]
 
 
-def _heals(story: Story) -> Iterator[list[StyledText]]:
-    for heal in story.healing:
+def _heals(summary: Summary) -> Iterator[list[StyledText]]:
+    for heal in summary.healing:
         yield [(f"{heal.what}: ", "bold"), (", ".join(filter(None, [heal.much, heal.takes])), "")]
 
 
-def _events(story: Story) -> Iterator[list[StyledText]]:
-    for event in reversed(story.events):
+def _events(summary: Summary) -> Iterator[list[StyledText]]:
+    for event in reversed(summary.events):
         clock = time.strftime("%H:%M:%S", time.localtime(event.at))
         yield [(f"{clock}  ", "dim"), (event.text, LEVELS[event.level])]
-    if not story.events:
-        watched = duration(story.at - story.began_at)
+    if not summary.events:
+        watched = duration(summary.at - summary.began_at)
         yield [(f"nothing has happened in the {watched} since this began to watch", "dim")]

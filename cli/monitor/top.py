@@ -143,12 +143,12 @@ class _Keyboard:
 def _render(
     history: History, width: int, height: float = math.inf, ascii_only: bool = False
 ) -> list[Text]:
-    from dynamo_ray.monitor.summary import chart_series, story_of
+    from dynamo_ray.monitor.summary import chart_series, summary_of
 
     from .screen import SHOWN_S, render_screen
 
-    story = story_of(history)
-    if story is None:
+    summary = summary_of(history)
+    if summary is None:
         return []
-    columns = chart_series(history, story.at - SHOWN_S)
-    return render_screen(story, columns, history.runs, width, height, ascii_only)
+    columns = chart_series(history, summary.at - SHOWN_S)
+    return render_screen(summary, columns, history.runs, width, height, ascii_only)

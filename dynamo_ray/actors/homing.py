@@ -38,7 +38,7 @@ class Repair(NamedTuple):
     after_s: float = POLL_S / 2
 
 
-def watch(cluster: str, me: str, stopping: threading.Event) -> None:
+def monitor_homes(cluster: str, me: str, stopping: threading.Event) -> None:
     """Poll for members that are not on their machines, until the coordinator `me` is stopping."""
     since: dict[str, float] = {}
     earlier = 0

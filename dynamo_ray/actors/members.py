@@ -81,10 +81,10 @@ def _was_restarted() -> bool:
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
-def _watch_machines(cluster: str, coordinator: str, server: CoordinatorServer) -> None:
-    from dynamo_ray.actors.relocation import watch_machines  # avoids an import cycle
+def _monitor_machines(cluster: str, coordinator: str, server: CoordinatorServer) -> None:
+    from dynamo_ray.actors.relocation import monitor_machines  # avoids an import cycle
 
-    watch_machines(cluster, coordinator, lambda: server.view)
+    monitor_machines(cluster, coordinator, lambda: server.view)
 
 
 def _follow_machines(
@@ -97,10 +97,10 @@ def _follow_machines(
     loop.run()
 
 
-def _watch_homes(cluster: str, coordinator: str, stopping: threading.Event) -> None:
-    from dynamo_ray.actors.homing import watch  # avoids an import cycle
+def _monitor_homes(cluster: str, coordinator: str, stopping: threading.Event) -> None:
+    from dynamo_ray.actors.homing import monitor_homes  # avoids an import cycle
 
-    watch(cluster, coordinator, stopping)
+    monitor_homes(cluster, coordinator, stopping)
 
 
 def _rejoin(cluster: str, node: str) -> None:
@@ -313,7 +313,7 @@ class NodeActor(MemberActor):
 
 class CoordinatorActor(MemberActor):
     def __init__(self, founding: Founding, name: str, host: str) -> None:
-        self._has_machine_label, self._is_watching = not host, False
+        self._has_machine_label, self._is_monitoring = not host, False
         spread_dir = founding.get("spread_dir", "")
         self._machine = Machine("", "", host) if host else own_machine(spread_dir)
         self.host = self._machine.address
@@ -342,13 +342,13 @@ class CoordinatorActor(MemberActor):
         server = await open_coordinator(
             self.config, self.secrets, self.name, self.host, view, port, zone, machine
         )
-        if self._has_machine_label and not self._is_watching:
-            self._is_watching = True
+        if self._has_machine_label and not self._is_monitoring:
+            self._is_monitoring = True
             names = self.config.name, self.name
-            threading.Thread(target=_watch_machines, args=(*names, server), daemon=True).start()
+            threading.Thread(target=_monitor_machines, args=(*names, server), daemon=True).start()
             if machine or self.founding.get("spread_dir"):
-                watch = partial(_watch_homes, *names, self._stopping)
-                threading.Thread(target=watch, daemon=True).start()
+                monitor_homes = partial(_monitor_homes, *names, self._stopping)
+                threading.Thread(target=monitor_homes, daemon=True).start()
                 follow = partial(_follow_machines, self.name, server, self._stopping)
                 threading.Thread(target=follow, daemon=True).start()
         if _actor_id():

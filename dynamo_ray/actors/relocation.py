@@ -19,13 +19,13 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.ray_compat.ray_internals import actors_on
 
 POLL_S = 15.0
-WATCHERS = 8
+MONITORS = 8
 # How long a machine must be unresponsive: enough for two probes (placement.REPROBE_S).
 SILENT_S = 75.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def watch_machines(cluster: str, me: str, view: Callable[[], View] = View) -> None:
+def monitor_machines(cluster: str, me: str, view: Callable[[], View] = View) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
     Each coordinator runs this loop, and passes its own name as `me`. In a large pool, only the
@@ -34,7 +34,7 @@ def watch_machines(cluster: str, me: str, view: Callable[[], View] = View) -> No
     since: dict[str, float] = {}
     while True:
         time.sleep(POLL_S)
-        if sum(one.name < me for one in serving(view())) >= WATCHERS:
+        if sum(one.name < me for one in serving(view())) >= MONITORS:
             since = {}
             continue
         try:

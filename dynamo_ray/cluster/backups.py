@@ -22,11 +22,13 @@ T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
 
 
-def back_up(way: ConnectArguments, token: str, uri: str | os.PathLike[str], exact: bool) -> str:
+def back_up(
+    arguments: ConnectArguments, token: str, uri: str | os.PathLike[str], exact: bool
+) -> str:
     place = _uri_of("uri", uri)
 
     async def create() -> backups.Backup:
-        client = await open_async(way, members_only=True)
+        client = await open_async(arguments, members_only=True)
         try:
             credentials = credentials_of(token)
             return await backups.create(client.session, credentials, place, VERSION, _ignore, exact)

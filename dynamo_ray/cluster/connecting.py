@@ -122,9 +122,9 @@ def connect(
 
     Raises ClusterNotFoundError, AuthenticationError, BadRequestError.
     """
-    way = connect_args(name, address, token, resolver, coordination, transport, defaults)
+    arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
-    return client_of(way).with_options(codec=chosen)
+    return client_of(arguments).with_options(codec=chosen)
 
 
 @overload
@@ -151,13 +151,13 @@ async def connect_async(
     **defaults: Any,
 ) -> AsyncClient[Any]:
     """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
-    way = connect_args(name, address, token, resolver, coordination, transport, defaults)
+    arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
-    return (await open_async(way))._share().with_options(codec=chosen)
+    return (await open_async(arguments))._share().with_options(codec=chosen)
 
 
-def client_of(way: ConnectArguments, lazily: bool = False) -> Client:
-    """Create a blocking client from `way`, the saved arguments of `connect`.
+def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
+    """Create a blocking client from `arguments`, the saved arguments of `connect`.
 
     With `lazily`, the client does not connect until its first request.
     """
@@ -165,34 +165,36 @@ def client_of(way: ConnectArguments, lazily: bool = False) -> Client:
 
     async def connected() -> AsyncClient:
         nonlocal known
-        session, location = await _connect_first(way, known=known)
+        session, location = await _connect_first(arguments, known=known)
         records = [*serving(session.view), *session.view.nodes().values()]
         addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
         known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
-        return _client(way, session)
+        return _client(arguments, session)
 
     # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
-    return Client(connected, (client_of, (way, True)), lazily, way.coordination == "client")
+    return Client(
+        connected, (client_of, (arguments, True)), lazily, arguments.coordination == "client"
+    )
 
 
-async def open_async(way: ConnectArguments, members_only: bool = False) -> AsyncClient:
-    """Create and connect an AsyncClient from `way`, the saved arguments of `connect`.
+async def open_async(arguments: ConnectArguments, members_only: bool = False) -> AsyncClient:
+    """Create and connect an AsyncClient from `arguments`, the saved arguments of `connect`.
 
     With `members_only`, an answer from any member is enough, even if all coordinators are down.
     """
-    return (await open_with_token(way, members_only))[0]
+    return (await open_with_token(arguments, members_only))[0]
 
 
 async def open_with_token(
-    way: ConnectArguments, members_only: bool = False
+    arguments: ConnectArguments, members_only: bool = False
 ) -> tuple[AsyncClient, str]:
-    session, location = await _connect_first(way, members_only)
-    return _client(way, session), location.token
+    session, location = await _connect_first(arguments, members_only)
+    return _client(arguments, session), location.token
 
 
-def _client(way: ConnectArguments, session: Session) -> AsyncClient:
-    client = AsyncClient(session, way.resolver)
-    return client.with_options(**dict(way.defaults)) if way.defaults else client
+def _client(arguments: ConnectArguments, session: Session) -> AsyncClient:
+    client = AsyncClient(session, arguments.resolver)
+    return client.with_options(**dict(arguments.defaults)) if arguments.defaults else client
 
 
 def credentials_of(token: str) -> Credentials:
@@ -284,61 +286,63 @@ def connect_args(
 
 
 async def _connect_first(
-    way: ConnectArguments, members_only: bool = False, known: Location | None = None
+    arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
     """Connect to the first location of the cluster that answers; return (session, location)."""
-    if way.transport == "ray" and parents_ray():
+    if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
             " omit transport, or start the process with multiprocessing's 'spawn' method"
         )
-    if way.transport == "ray" and green.has_green_locks():  # Ray's threads would share them
+    if arguments.transport == "ray" and green.has_green_locks():  # Ray's threads would share them
         raise BadRequestError(
             "transport='ray' does not work once eventlet has patched threads; omit transport"
         )
     locations: Iterator[Location]
-    if way.address is None:
-        locations = locations_of(way)
+    if arguments.address is None:
+        locations = locations_of(arguments)
     else:
-        locations = iter([Location([*filter(None, way.address.split(","))], way.token or "")])
+        locations = iter(
+            [Location([*filter(None, arguments.address.split(","))], arguments.token or "")]
+        )
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(
-        f"found no address for cluster {way.name!r}; check that it is running"
+        f"found no address for cluster {arguments.name!r}; check that it is running"
     )
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and {*found.addresses} <= {*known.addresses}:
             continue  # these addresses have just been tried
         try:
-            return await _session(way, found, members_only), found
+            return await _session(arguments, found, members_only), found
         except (ClusterNotFoundError, AuthenticationError) as error:
             problem = error
     refusal = problem.__cause__
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
-    if way.name and is_kept(way.name) and not is_tls_error:
+    if arguments.name and is_kept(arguments.name) and not is_tls_error:
         what, _, _ = str(problem).partition(" (")
         raise type(problem)(
-            f"{what}; if cluster {way.name!r} is stopped, `dynamo-ray start {way.name}` serves its"
-            " data again"
+            f"{what}; if cluster {arguments.name!r} is stopped, `dynamo-ray start {arguments.name}`"
+            " serves its data again"
         ) from problem
     raise problem
 
 
-async def _session(way: ConnectArguments, location: Location, members_only: bool) -> Session:
+async def _session(arguments: ConnectArguments, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
         raise ClusterNotFoundError(
-            f"found no address for cluster {way.name!r}; check that it is running"
+            f"found no address for cluster {arguments.name!r}; check that it is running"
         )
-    name = way.name or ""
-    finder = _Finder(way, location.token) if name else None
+    name = arguments.name or ""
+    finder = _Finder(arguments, location.token) if name else None
     channels: dict[str, Channel] | None = None  # None means TCP
     opens: OpenChannel | None = None
-    if way.transport == "ray":
+    if arguments.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
 
         channels, opens = ray_channels(name), partial(ray_channel, name)
-    elif way.coordination == "client":
+    elif arguments.coordination == "client":
         from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 
         assert finder is not None
@@ -346,7 +350,7 @@ async def _session(way: ConnectArguments, location: Location, members_only: bool
     options = Options(interval_s=0.5, missed_pings=10)
     session = Session(seeds, credentials_of(location.token), channels, options, opens, finder)
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
-    timeout_s = dict(way.defaults).get("timeout_s") or CONNECT_S
+    timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
     await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only)
     return session
 
@@ -367,15 +371,15 @@ class Location:
 
 
 def locations_of(
-    way: ConnectArguments, remembered: bool = True, by_ray: bool = True
+    arguments: ConnectArguments, remembered: bool = True, by_ray: bool = True
 ) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    `way` holds the arguments of `connect`. `remembered` allows cached locations, and `by_ray` a
-    slow query to Ray. Raises ClusterNotFoundError or AuthenticationError if none is found.
+    `arguments` holds the arguments of `connect`. `remembered` allows cached locations, and `by_ray`
+    a slow query to Ray. Raises ClusterNotFoundError or AuthenticationError if none is found.
     """
-    name = check_name(way.name or "")
-    needs_ray = way.coordination == "client" or way.transport == "ray"
+    name = check_name(arguments.name or "")
+    needs_ray = arguments.coordination == "client" or arguments.transport == "ray"
     ray_address = parents_ray()
     ray_is_from_env = not is_connected() and not ray_address
     if ray_is_from_env:
@@ -390,7 +394,7 @@ def locations_of(
                 yield Location(known.addresses, known.token, CACHED_ADDRESS_S)
     if by_ray and (ray_address or needs_ray or is_connected()):
         try:
-            details = _query_ray(name, "" if way.transport == "ray" else ray_address)
+            details = _query_ray(name, "" if arguments.transport == "ray" else ray_address)
         except (ClusterNotFoundError, AuthenticationError) as error:
             problem = error
         else:
@@ -422,15 +426,15 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
     return details
 
 
-def with_address(way: ConnectArguments) -> ConnectArguments:
+def with_address(arguments: ConnectArguments) -> ConnectArguments:
     """Look up the cluster by name, and add its address and token to the `connect` arguments."""
-    location = next(locations_of(way, remembered=False))
-    return replace(way, address=",".join(location.addresses), token=location.token)
+    location = next(locations_of(arguments, remembered=False))
+    return replace(arguments, address=",".join(location.addresses), token=location.token)
 
 
 class _Finder:
-    def __init__(self, way: ConnectArguments, token: str) -> None:
-        self._way = way
+    def __init__(self, arguments: ConnectArguments, token: str) -> None:
+        self._arguments = arguments
         self._token = token
         self._next_query_at = 0.0
 
@@ -448,7 +452,7 @@ class _Finder:
 
         def find() -> Iterator[Location]:
             with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates
-                yield from locations_of(self._way, by_ray=by_ray)
+                yield from locations_of(self._arguments, by_ray=by_ray)
 
         found = await in_daemon_thread(lambda: list(find()))
         return [location for location in found if location.token == self._token]

@@ -84,8 +84,8 @@ BYTES = frozenset(("binary", "large_binary", "binary_view", "fixed_size_binary")
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
-    way: ConnectArguments
+class ReadSpec:
+    arguments: ConnectArguments
     siblings: str | Callable[..., Any]
     codec: AnyCodec | None
     prefix: bytes = b""
@@ -104,8 +104,8 @@ class Reading:
 
 
 @dataclass(frozen=True, slots=True)
-class Writing:
-    way: ConnectArguments
+class WriteSpec:
+    arguments: ConnectArguments
     columns: tuple[str, str]
     codec: AnyCodec | None
     options: WriteOptions
@@ -159,12 +159,14 @@ def read_dataset(
         raise BadRequestError('a row cannot hold siblings="list"; pass a resolver, or omit key=')
     if schema is not None and not (names and isinstance(schema, pa.Schema)):
         raise BadRequestError("schema must be a pyarrow.Schema, and needs key= to read whole rows")
-    read = Reading(way := reachable_way(cluster, address, token), siblings, codec, key_prefix)
+    read = ReadSpec(
+        arguments := reachable_way(cluster, address, token), siblings, codec, key_prefix
+    )
     from dynamo_ray.actors.datasets import dataset_of
 
     if names:
         read = run_in_thread(_of_rows(read, names, types_of(schema or ())))
-    partitions = run_in_thread(_partitions(way))
+    partitions = run_in_thread(_partitions(arguments))
     return dataset_of(
         partial(tables, read), partitions, read.schema, blocks, bool(key_prefix), cluster
     )
@@ -208,8 +210,8 @@ def write_dataset(
     if names and columns != KEY_AND_VALUE:
         raise BadRequestError("pass key= to store whole rows, or columns= for one column, not both")
     check_dataset(dataset, columns, codec is not None, names)
-    way = reachable_way(cluster, address, token)
-    writing = Writing(way, columns, codec, options, key_prefix, names)
+    arguments = reachable_way(cluster, address, token)
+    writing = WriteSpec(arguments, columns, codec, options, key_prefix, names)
     from dynamo_ray.actors.datasets import write_to
 
     if names:
@@ -233,16 +235,16 @@ def _key_names(key: Any) -> tuple[str, ...]:
     return () if key is None else tuple(dict.fromkeys(names))
 
 
-async def _forget_unused_types(writing: Writing) -> None:
-    async with await open_async(writing.way) as client:
+async def _forget_unused_types(writing: WriteSpec) -> None:
+    async with await open_async(writing.arguments) as client:
         await catalog.forget_if_unused(client, writing.prefix)
 
 
-async def _of_rows(read: Reading, key: tuple[str, ...], given: ColumnTypes) -> Reading:
+async def _of_rows(read: ReadSpec, key: tuple[str, ...], given: ColumnTypes) -> ReadSpec:
     from dynamo_ray.rows.reading import TableBuilder, json_row
 
     is_json = read.codec in JSON_ROWS
-    async with await open_async(read.way) as client:
+    async with await open_async(read.arguments) as client:
         recorded, prefixes = await catalog.recorded(client, read.prefix, key, is_json)
     codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
     rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec))
@@ -265,16 +267,16 @@ def sum_counts(parts: Iterable[Tally]) -> Tally:
     return total
 
 
-def tables(read: Reading, partitions: Sequence[int]) -> Iterator[pa.Table]:
+def tables(read: ReadSpec, partitions: Sequence[int]) -> Iterator[pa.Table]:
     """Read these partitions of a cluster, and yield their keys and values as Arrow tables."""
     return iterate(_tables(read, partitions))
 
 
-def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
+def write_tables(writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     """Write the rows of Arrow tables to the cluster, and count the written and failed rows."""
 
     async def write() -> Tally:
-        client = await open_async(writing.way)
+        client = await open_async(writing.arguments)
         try:
             if writing.key:
                 return await _write_rows(client, writing, given)
@@ -289,7 +291,7 @@ def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
     return tally
 
 
-async def _write_rows(client: AsyncClient, writing: Writing, given: Iterable[pa.Table]) -> Tally:
+async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     key, prefix, is_json = writing.key, writing.prefix, writing.codec in JSON_ROWS
     encode = None if is_json else row_encoder(writing.codec, key)
     recorded: list[ColumnTypes] = []
@@ -385,22 +387,24 @@ def _is_wrong_type(kind: Any, wanted: frozenset[str]) -> bool:
 def reachable_way(
     cluster: str | None, address: str | Sequence[str] | None, token: str | None
 ) -> ConnectArguments:
-    way = connect_args(cluster, address, token, None, "server", "wire", {})
-    return with_address(way) if way.address is None else way
+    arguments = connect_args(cluster, address, token, None, "server", "wire", {})
+    return with_address(arguments) if arguments.address is None else arguments
 
 
-async def _partitions(way: ConnectArguments) -> int:
-    client = await open_async(way, members_only=True)
+async def _partitions(arguments: ConnectArguments) -> int:
+    client = await open_async(arguments, members_only=True)
     try:
         return client.session.config.settings.partitions
     finally:
         await client.close(0)
 
 
-async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
-    client = await open_async(read.way, members_only=True)
+async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
+    client = await open_async(read.arguments, members_only=True)
     try:
-        async with open_reader(client.session, credentials_of(read.way.token or "")) as reader:
+        async with open_reader(
+            client.session, credentials_of(read.arguments.token or "")
+        ) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
             size, has_shared = 0, False
@@ -425,7 +429,7 @@ async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa
         await client.close(0)
 
 
-def _values(read: Reading, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
+def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
     """Return the `value` of each row of a key. `shared` of its `siblings` are shared values."""
     if shared > 1:  # they could not be folded, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]
@@ -442,7 +446,7 @@ def _decoded(codec: AnyCodec, value: Any) -> Any:
         return value
 
 
-def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
+def _value(read: ReadSpec, key: bytes, siblings: Sequence[Sibling]) -> Any:
     decode: Any = partial(_decoded, read.codec) if read.codec and read.decodes else bytes
     try:
         if read.siblings == LIST:
@@ -466,7 +470,7 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
         raise
 
 
-def _table(read: Reading, keys: list[bytes], values: list[Any], has_shared: bool) -> pa.Table:
+def _table(read: ReadSpec, keys: list[bytes], values: list[Any], has_shared: bool) -> pa.Table:
     if read.rows:
         return read.rows.table(keys, values)
     if read.schema is not None:
@@ -484,7 +488,7 @@ def _table(read: Reading, keys: list[bytes], values: list[Any], has_shared: bool
     return pa.table({"key": pa.array(keys, pa.binary()), "value": inferred_array(values)})
 
 
-def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
+def _items(writing: WriteSpec, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
     key_column, value_column = writing.columns
     encode = row_encoder(writing.codec) if writing.codec is not None else value_bytes
     previous = None

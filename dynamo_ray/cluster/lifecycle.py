@@ -128,8 +128,8 @@ class Cluster(NodeChanges):
         With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
         answer, and BackupError if the folder cannot be written.
         """
-        way = _way(self.addresses, self.token)
-        return backups.back_up(way, self.token, uri, bool_of("exact", exact))
+        arguments = _arguments(self.addresses, self.token)
+        return backups.back_up(arguments, self.token, uri, bool_of("exact", exact))
 
     def restore(
         self,
@@ -523,7 +523,7 @@ def status(addresses: Sequence[str], token: str) -> Status:
     """Return the status of the cluster at these addresses, without using Ray."""
 
     async def query() -> Status:
-        client = await open_async(_way(addresses, token), members_only=True)
+        client = await open_async(_arguments(addresses, token), members_only=True)
         try:
             return await query_status(client.session, credentials_of(token))
         finally:
@@ -534,7 +534,7 @@ def status(addresses: Sequence[str], token: str) -> Status:
 
 
 async def _count_nodes(addresses: Sequence[str], token: str) -> int:
-    client = await open_async(_way(addresses, token, timeout_s=REPR_S), members_only=True)
+    client = await open_async(_arguments(addresses, token, timeout_s=REPR_S), members_only=True)
     try:
         return len(client.session.placement().ring.members)
     finally:
@@ -550,7 +550,7 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:
-        client = await open_async(_way(addresses, token))
+        client = await open_async(_arguments(addresses, token))
         try:
             scan_all = scan_exact if exact else scan_keys
             async with aclosing(scan_all(client.session, credentials_of(token))) as found:
@@ -564,10 +564,10 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
 
 def client_at(addresses: Sequence[str], token: str, **defaults: Any) -> Client:
     """Return a client of the cluster at these addresses, without using Ray."""
-    return client_of(_way(addresses, token, **defaults))
+    return client_of(_arguments(addresses, token, **defaults))
 
 
-def _way(addresses: Sequence[str], token: str, **defaults: Any) -> ConnectArguments:
+def _arguments(addresses: Sequence[str], token: str, **defaults: Any) -> ConnectArguments:
     return ConnectArguments(
         address=",".join(addresses), token=token, defaults=tuple(sorted(defaults.items()))
     )

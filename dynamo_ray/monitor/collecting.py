@@ -17,7 +17,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
-from dynamo_ray.monitor.samples import Owners, Reading
+from dynamo_ray.monitor.samples import Owners, Sample
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
@@ -41,7 +41,7 @@ class Collector:
         self._turn = 0
         self._at = 0.0
 
-    async def poll(self, within_s: float = TIMEOUT_S) -> Reading:
+    async def poll(self, within_s: float = TIMEOUT_S) -> Sample:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
         Raises ClusterConfigError if the cluster's charter was written by a newer release.
@@ -57,7 +57,7 @@ class Collector:
         answers = {name: member.answer() for name, member in members.items()}
         status, metrics = status_from(placement, answers)
         took_s = time.perf_counter() - began
-        return Reading(self._at, took_s, status, self._owners, metrics)
+        return Sample(self._at, took_s, status, self._owners, metrics)
 
     def close(self) -> None:
         for member in self._connections.values():

@@ -12,7 +12,7 @@ from typing import Any
 
 from dynamo_ray.core.metrics.families import HISTOGRAM, Family
 from dynamo_ray.core.metrics.histogram import BOUNDS, histogram_from
-from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Reading
+from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Sample
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _LE = [f'le="{bound!r}"' for bound in BOUNDS] + ['le="+Inf"']
@@ -20,15 +20,15 @@ _VALUE_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 _HELP_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n"})
 
 
-def render_metrics(reading: Reading) -> str:
-    return "\n".join(_lines(reading)) + "\n"
+def render_metrics(sample: Sample) -> str:
+    return "\n".join(_lines(sample)) + "\n"
 
 
-def _lines(reading: Reading) -> Iterator[str]:
-    common = {CLUSTER: _label("cluster", reading.status.name)}
-    for member, role in reading.roles.items():
+def _lines(sample: Sample) -> Iterator[str]:
+    common = {CLUSTER: _label("cluster", sample.status.name)}
+    for member, role in sample.roles.items():
         common[member] = ",".join((common[CLUSTER], _label("member", member), _label("role", role)))
-    numbers = reading.numbers()
+    numbers = sample.numbers()
     for family in KNOWN_FAMILIES.values():
         series = [
             (common[member], rows)

@@ -13,7 +13,7 @@ from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize
 from dynamo_ray.monitor.healing import hints_by_owner
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.samples import Reading
+from dynamo_ray.monitor.samples import Sample
 
 RECENT_S = 10.0
 MINUTE_S = 60.0
@@ -45,15 +45,15 @@ class ClusterHealth(NamedTuple):
 
 def copies_up(history: History) -> dict[int, int]:
     """Return {n: number of partitions that currently have n owners up}."""
-    reading = history.latest
-    if reading is None:
+    sample = history.latest
+    if sample is None:
         return {}
     states = states_in(history)
-    late = {name for name, state in reading.states.items() if "up" == states[name] != state}
+    late = {name for name, state in sample.states.items() if "up" == states[name] != state}
     if not late:
         return history.copies_up[-1][1]
-    up = late | {node.name for node in reading.status.nodes if node.answers_reads}
-    return Counter(len(up.intersection(owners)) for owners in reading.owners)
+    up = late | {node.name for node in sample.status.nodes if node.answers_reads}
+    return Counter(len(up.intersection(owners)) for owners in sample.owners)
 
 
 class Outcomes(NamedTuple):
@@ -66,30 +66,30 @@ def outcomes(history: History, since: float) -> Outcomes:
     return Outcomes(round(history.total(OPERATIONS, since)), round(failed))
 
 
-def verdict(history: History) -> ClusterHealth:
-    reading = history.latest
-    if reading is None:
+def health_of(history: History) -> ClusterHealth:
+    sample = history.latest
+    if sample is None:
         return ClusterHealth("away", "The members have not been asked yet.")
     states = states_in(history)
     if all(state in AWAY for state in states.values()):
         return ClusterHealth(
             "away", "No member answers: the cluster was stopped, or cannot be reached from here."
         )
-    recent = outcomes(history, reading.at - RECENT_S)
+    recent = outcomes(history, sample.at - RECENT_S)
     wrong, refused = ", ".join(_problems(history, states)), _refused(history, states)
     if not refused and recent.failed > FEW_FAILURES * recent.ended:
         refused = f"{100 * recent.failed / recent.ended:.0f} % of all requests fail"
-    heals = "" if wrong else _repair_phrase(history, reading.status)
+    heals = "" if wrong else _repair_phrase(history, sample.status)
     level = "bad" if refused else "warn" if wrong else "heals" if heals else "good"
     what, goes_on = wrong or heals, refused or "reads and writes go on"
     if level == "good":
         what = "all is well"
-        if _is_idle(history, reading.at - RECENT_S):
+        if _is_idle(history, sample.at - RECENT_S):
             goes_on = "nobody reads or writes just now"
     sentence = "; ".join(filter(None, [what, goes_on]))
     if sentence.split()[0].rstrip(",") not in states:  # do not capitalise a member's name
         sentence = sentence[0].upper() + sentence[1:]
-    return ClusterHealth(level, f"{sentence}.", " ".join(_details(history, reading)))
+    return ClusterHealth(level, f"{sentence}.", " ".join(_details(history, sample)))
 
 
 def _is_idle(history: History, since: float) -> bool:
@@ -177,8 +177,8 @@ def starved_share(history: History, member: str, since: float) -> float | None:
     return sum(known) / len(known) if known else None
 
 
-def _details(history: History, reading: Reading) -> Iterator[str]:
-    status = reading.status
+def _details(history: History, sample: Sample) -> Iterator[str]:
+    status = sample.status
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in status.redis.problems)
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
@@ -192,12 +192,12 @@ def _details(history: History, reading: Reading) -> Iterator[str]:
         yield f"Of {status.partitions:,} partitions {join_names(lacking)} of {status.n} copies up."
     elif not hints_by_owner(history):
         yield f"Every key has its {pluralize(status.n, 'copy', 'copies')}."
-    minute = outcomes(history, reading.at - MINUTE_S)
+    minute = outcomes(history, sample.at - MINUTE_S)
     # The count comes from the coordinators, so it is misleading if all of them are down.
     if minute.ended and not _no_coordinator_up(history, states_in(history)):
         failed = f"{minute.failed:,}" if minute.failed else "none"
         yield f"{pluralize(minute.ended, 'request')} in the last minute, {failed} failed."
-    each = (starved_share(history, name, reading.at - MINUTE_S) for name in reading.states)
+    each = (starved_share(history, name, sample.at - MINUTE_S) for name in sample.states)
     shares = [share for share in each if share is not None]
     if shares and median(shares) > STARVED_SHARE:
         share = f"{100 * min(1.0, median(shares)):.0f} %"

@@ -19,7 +19,7 @@ from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.families import GAUGE, HISTOGRAM, Rows
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.columns import SUM, Block, ColumnKey
-from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Reading
+from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Sample
 
 RECOVERING, LEFT = "recovering", "left"
 HOUR_S = 3600.0
@@ -45,7 +45,7 @@ class History:
         self._reset()
 
     def _reset(self) -> None:
-        self.latest: Reading | None = None
+        self.latest: Sample | None = None
         self.runs: dict[str, deque[Run]] = {}
         # (time, {number of owners up: number of partitions}), appended whenever the counts change
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
@@ -53,17 +53,17 @@ class History:
         self._processes: dict[str, ProcessId] = {}  # the processes that answered the last poll
         self._counters: dict[tuple[str, str], dict[ColumnKey, float]] = {}
 
-    def add(self, reading: Reading) -> None:
+    def add(self, sample: Sample) -> None:
         """Record one poll. Clears the history first if the cluster id changed or time went back."""
         before = self.latest
         if before is not None and (
-            reading.at <= before.at or reading.status.cluster_id != before.status.cluster_id
+            sample.at <= before.at or sample.status.cluster_id != before.status.cluster_id
         ):
             self._reset()
-        part = self._part_at(reading.at)
-        same = self._follow_members(reading)
+        part = self._part_at(sample.at)
+        same = self._follow_members(sample)
         counters, self._counters = self._counters, {}
-        for member, families in reading.numbers().items():
+        for member, families in sample.numbers().items():
             for name, rows in families.items():
                 numbers = _flat(name, rows)
                 if KNOWN_FAMILIES[name].kind != GAUGE:
@@ -74,13 +74,13 @@ class History:
                     numbers = added
                 for whose in {member, CLUSTER}:
                     part.put((name, whose), numbers)
-        if not self.copies_up or self.copies_up[-1][1] != reading.copies_up:
-            self.copies_up.append((reading.at, reading.copies_up))
-        self.latest = reading
-        self._forget(reading.at - self._keep_s)
+        if not self.copies_up or self.copies_up[-1][1] != sample.copies_up:
+            self.copies_up.append((sample.at, sample.copies_up))
+        self.latest = sample
+        self._forget(sample.at - self._keep_s)
 
     @property
-    def now(self) -> Reading:
+    def now(self) -> Sample:
         assert self.latest is not None
         return self.latest
 
@@ -176,22 +176,22 @@ class History:
         self._parts[-1].begin(at)
         return self._parts[-1]
 
-    def _follow_members(self, reading: Reading) -> set[str]:
-        now = {node.name: (node.state, node.pid, node.incarnation) for node in reading.status.nodes}
+    def _follow_members(self, sample: Sample) -> set[str]:
+        now = {node.name: (node.state, node.pid, node.incarnation) for node in sample.status.nodes}
         processes = {name: (pid, incarnation, 0.0) for name, (_, pid, incarnation) in now.items()}
-        for one in reading.status.coordinators:
+        for one in sample.status.coordinators:
             now[one["name"]] = one["state"], one.get("pid", 0), ""
             processes[one["name"]] = one.get("pid", 0), "", one.get("uptime_s", 0.0)
-        for node in reading.status.nodes:
-            self._backfill_recovery(node, reading.at)
+        for node in sample.status.nodes:
+            self._backfill_recovery(node, sample.at)
         for name, (state, pid, incarnation) in now.items():
             runs = self.runs.setdefault(name, deque())
-            run = Run(reading.at, state.partition(" ")[0], pid, incarnation)
+            run = Run(sample.at, state.partition(" ")[0], pid, incarnation)
             if not runs or runs[-1][1:] != run[1:]:
                 runs.append(run)
         for name in self.runs.keys() - now.keys():
             if self.runs[name][-1].state != LEFT:
-                self.runs[name].append(Run(reading.at, LEFT))
+                self.runs[name].append(Run(sample.at, LEFT))
         before, self._processes = (
             self._processes,
             {name: process for name, process in processes.items() if process[0]},

@@ -72,16 +72,16 @@ class Poller:
 
     async def _poll(self, collector: Collector) -> None:
         try:
-            reading = await collector.poll(TIMEOUT_SHARE * INTERVAL_S)
+            sample = await collector.poll(TIMEOUT_SHARE * INTERVAL_S)
             if self.ended:
                 return
-            self.history.add(reading)
+            self.history.add(sample)
         except Exception as error:  # for example, the cluster runs a newer release
             if str(error) != self.problem:
                 _log.warning("cannot poll the cluster's status: %r", error)
             self.problem = str(error)
             return
-        is_all_down = not any(state != "down" for state in reading.states.values())
+        is_all_down = not any(state != "down" for state in sample.states.values())
         self._unanswered = self._unanswered + 1 if is_all_down else 0
         self.problem = "no member answers" if is_all_down else ""
 

@@ -23,7 +23,7 @@ Owners = tuple[tuple[str, ...], ...]
 
 
 @dataclass(frozen=True)
-class Reading:
+class Sample:
     """The status and metrics of all members of a cluster, collected in one poll."""
 
     at: float  # Unix time of the poll; strictly increasing from one reading to the next
@@ -175,27 +175,25 @@ _OF_MEMBERS: _Getters = {
 _OF_CLUSTER: _Getters = {
     Family(
         "dynamo_partitions", GAUGE, "Partitions by how many of their owners are up", ("copies_up",)
-    ): lambda reading: [
-        [str(up), reading.copies_up.get(up, 0)] for up in range(reading.status.n + 1)
-    ],
+    ): lambda sample: [[str(up), sample.copies_up.get(up, 0)] for up in range(sample.status.n + 1)],
     Family(
         "dynamo_partitions_without_quorum",
         GAUGE,
         "Partitions with fewer than R owners up: reads may miss writes, or fail",
-    ): lambda reading: sum(
-        partitions for up, partitions in reading.copies_up.items() if up < reading.status.r
+    ): lambda sample: sum(
+        partitions for up, partitions in sample.copies_up.items() if up < sample.status.r
     ),
     Family(
         "dynamo_redis_listeners", GAUGE, "Machines that listen on the Redis port, if it is on"
-    ): lambda reading: len(reading.status.redis.urls) if reading.status.redis.port else None,
+    ): lambda sample: len(sample.status.redis.urls) if sample.status.redis.port else None,
     Family(
         "dynamo_redis_problems",
         GAUGE,
         "Problems of the Redis port, such as a machine on which no coordinator can listen",
-    ): lambda reading: len(reading.status.redis.problems) if reading.status.redis.port else None,
+    ): lambda sample: len(sample.status.redis.problems) if sample.status.redis.port else None,
     Family(
         "dynamo_collection_seconds", GAUGE, "Duration of the last collection from all members"
-    ): lambda reading: round(reading.took_s, 6),
+    ): lambda sample: round(sample.took_s, 6),
 }
 _MEMBER_UP = Family(
     "dynamo_member_up", GAUGE, "1 if the member answers and no other member suspects it, else 0"

@@ -18,8 +18,8 @@ from dynamo_ray.monitor.access import Access, is_loopback, token_for
 from dynamo_ray.monitor.exposition import CONTENT_TYPE, render_metrics
 from dynamo_ray.monitor.http_server import HttpReply, Request, Server, text_reply
 from dynamo_ray.monitor.polling import Connector, Poller
-from dynamo_ray.monitor.samples import Reading
-from dynamo_ray.monitor.summary import story_json
+from dynamo_ray.monitor.samples import Sample
+from dynamo_ray.monitor.summary import summary_json
 
 STALE_S = 10.0
 PAGE = Path(__file__).with_name("page")
@@ -41,15 +41,15 @@ PATH_HELP = {
 class Site:
     """Serves the monitoring pages from polled data, so viewers add no load to the cluster."""
 
-    def __init__(self, watch: Poller, access: Access) -> None:
-        self._watch = watch
+    def __init__(self, poller: Poller, access: Access) -> None:
+        self._poller = poller
         self._access = access
-        self._metrics_cache: tuple[Reading, bytes] | None = None
+        self._metrics_cache: tuple[Sample, bytes] | None = None
         self._pages: dict[str, Callable[[Request], HttpReply]] = {
             "/": self._front,
             "/metrics": self._metrics,
             "/status.json": self._status,
-            "/story.json": self._story,
+            "/story.json": self._summary,
         }
         self._files = _files()
 
@@ -70,36 +70,36 @@ class Site:
         return self._files.get("/page/index.html") or text_reply(HTTPStatus.OK, _contents())
 
     def _metrics(self, request: Request) -> HttpReply:
-        reading = self._reading()
-        if reading is None:
+        sample = self._sample()
+        if sample is None:
             return self._unavailable()
-        if self._metrics_cache is None or self._metrics_cache[0] is not reading:
-            self._metrics_cache = reading, render_metrics(reading).encode()
+        if self._metrics_cache is None or self._metrics_cache[0] is not sample:
+            self._metrics_cache = sample, render_metrics(sample).encode()
         return HttpReply(self._metrics_cache[1], CONTENT_TYPE)
 
     def _status(self, request: Request) -> HttpReply:
-        reading = self._reading()
-        if reading is None:
+        sample = self._sample()
+        if sample is None:
             return self._unavailable()
-        status = {**reading.status.to_dict(), "partitions_by_copies_up": reading.copies_up}
+        status = {**sample.status.to_dict(), "partitions_by_copies_up": sample.copies_up}
         return HttpReply(json.dumps(status).encode(), "application/json")
 
-    def _story(self, request: Request) -> HttpReply:
+    def _summary(self, request: Request) -> HttpReply:
         try:
             since = float(request.query.get("since") or 0)
         except ValueError:
             return text_reply(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
-        watch = self._watch
-        found = story_json(watch.history, since, request.query.get("ring", ""), watch.notes)
-        found |= {"problem": watch.problem, "ended": watch.ended}
+        poller = self._poller
+        found = summary_json(poller.history, since, request.query.get("ring", ""), poller.notes)
+        found |= {"problem": poller.problem, "ended": poller.ended}
         return HttpReply(json.dumps(found).encode(), "application/json")
 
-    def _reading(self) -> Reading | None:
-        latest = self._watch.history.latest
+    def _sample(self) -> Sample | None:
+        latest = self._poller.history.latest
         return latest if latest and time.time() - latest.at < STALE_S else None
 
     def _unavailable(self) -> HttpReply:
-        return text_reply(HTTPStatus.SERVICE_UNAVAILABLE, self._watch.status_text)
+        return text_reply(HTTPStatus.SERVICE_UNAVAILABLE, self._poller.status_text)
 
 
 def _files() -> dict[str, HttpReply]:
@@ -118,7 +118,7 @@ def _contents() -> str:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    watch: Poller
+    poller: Poller
     host: str
     port: int
     access: Access
@@ -147,12 +147,12 @@ async def serve_site(
     def on_open(cluster_token: str) -> None:
         access.token = token or token_for(cluster_token)
 
-    watch = Poller(connect, on_open)
-    server = Server(Site(watch, access))
+    poller = Poller(connect, on_open)
+    server = Server(Site(poller, access))
     found = await server.open(host, port)
-    running = asyncio.get_running_loop().create_task(watch.run())
+    running = asyncio.get_running_loop().create_task(poller.run())
     try:
-        yield Service(watch, host, found, access)
+        yield Service(poller, host, found, access)
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)

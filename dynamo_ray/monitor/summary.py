@@ -21,9 +21,9 @@ from dynamo_ray.monitor.health import (
     RECENT_S,
     SERVING,
     ClusterHealth,
+    health_of,
     outcomes,
     starved_share,
-    verdict,
 )
 from dynamo_ray.monitor.history import History
 
@@ -90,13 +90,13 @@ class RedisLoad:
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class Summary:
     at: float
     began_at: float
     name: str
     cluster_id: str
     settings: dict[str, Any]
-    verdict: ClusterHealth
+    health: ClusterHealth
     now: RecentLoad
     members: list[MemberRow]
     events: list[Event]
@@ -105,25 +105,25 @@ class Story:
     redis: RedisLoad | None = None  # None if the Redis port is off
 
 
-def story_of(history: History, notes: Notes = ()) -> Story | None:
-    reading = history.latest
-    if reading is None:
+def summary_of(history: History, notes: Notes = ()) -> Summary | None:
+    sample = history.latest
+    if sample is None:
         return None
-    status = reading.status
+    status = sample.status
     names = ("n", "r", "w", "partitions", "durability", "encrypted")
     # A change may be older than the history, and its time is that of another machine's clock.
-    done = [(min(at, reading.at), text) for at, text in status.following.done]
+    done = [(min(at, sample.at), text) for at, text in status.following.done]
     notes = [*notes, *((at, f"The cluster {text}") for at, text in done if at >= history.began_at)]
     events = events_in(history) + [Event(at, "note", (), said=note) for at, note in notes]
     events.sort(key=lambda event: event.at)
-    return Story(
-        at=reading.at,
+    return Summary(
+        at=sample.at,
         began_at=history.began_at,
         name=status.name,
         cluster_id=status.cluster_id,
         settings={name: getattr(status, name) for name in names},
-        verdict=verdict(history),
-        now=_recent_load(history, reading.at),
+        health=health_of(history),
+        now=_recent_load(history, sample.at),
         members=_with_outliers(history, [*_rows(history)]),
         events=events[-MAX_EVENTS:],
         healing=healing(history),
@@ -132,7 +132,7 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
     )
 
 
-def story_json(
+def summary_json(
     history: History, since: float = 0.0, ring: str = "", notes: Notes = ()
 ) -> dict[str, Any]:
     """Return the data for the live monitoring page as a JSON-ready dict.
@@ -140,28 +140,29 @@ def story_json(
     Only samples after the time `since` are included. `ring` is the hash of the ring that the page
     already has; the partitions' owners are included only if the current ring differs.
     """
-    story, reading = story_of(history, notes), history.latest
-    if story is None or reading is None:
+    summary, sample = summary_of(history, notes), history.latest
+    if summary is None or sample is None:
         return {"schema": SCHEMA, "at": None}
     found = {
         "schema": SCHEMA,
-        **asdict(story),
-        "verdict": story.verdict._asdict(),
-        "now": story.now._asdict(),
+        **asdict(summary),
+        "verdict": summary.health._asdict(),
+        "now": summary.now._asdict(),
         "events": [
             {**event._asdict(), "level": event.level, "label": event.label, "text": event.text}
-            for event in story.events
+            for event in summary.events
         ],
-        "healing": [heal._asdict() for heal in story.healing],
+        "healing": [heal._asdict() for heal in summary.healing],
         "runs": {name: [run[:2] for run in runs] for name, runs in runs_in(history).items()},
         "copies_up": [*history.copies_up],
         "seconds": chart_series(history, since),
-        "ring": f"{hash(reading.owners) & 0xFFFFFFFF:x}",
+        "ring": f"{hash(sample.owners) & 0xFFFFFFFF:x}",
     }
+    del found["health"]  # the page knows it as "verdict"
     if found["ring"] != ring:
-        places = {node.name: place for place, node in enumerate(reading.status.nodes)}
+        places = {node.name: place for place, node in enumerate(sample.status.nodes)}
         found["nodes"] = [*places]
-        found["owners"] = [[places[name] for name in owners] for owners in reading.owners]
+        found["owners"] = [[places[name] for name in owners] for owners in sample.owners]
     return found
 
 

@@ -74,7 +74,7 @@ def whole(cluster: dynamo_ray.Cluster) -> Iterator[dynamo_ray.Cluster]:
 def under_load(cluster: dynamo_ray.Cluster, act: Callable[[], Any]) -> Load:
     """Call `act` while a client reads and writes; verify the data and return the load's results."""
 
-    async def story() -> Load:
+    async def scenario() -> Load:
         client = await dynamo_ray.connect_async(cluster.name)
         async with client:
             async with Load(client, name=fresh("load")) as load:
@@ -84,7 +84,7 @@ def under_load(cluster: dynamo_ray.Cluster, act: Callable[[], Any]) -> Load:
             await load.check(client, siblings=True)
         return load
 
-    found: Load = run_for_real(story(), 40)
+    found: Load = run_for_real(scenario(), 40)
     return found
 
 

@@ -68,7 +68,7 @@ def test_coordinator_pool_scales_under_load_without_failed_request(
     monkeypatch.setattr(pool, "LEAVE_S", 1.0)
     monkeypatch.setattr(pool, "ANSWER_S", 1.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         by_wire = await dynamo_ray.connect_async(cluster.name)
         by_ray = await dynamo_ray.connect_async(cluster.name, transport="ray", timeout_s=10)
         async with by_wire, by_ray:
@@ -86,7 +86,7 @@ def test_coordinator_pool_scales_under_load_without_failed_request(
                 assert load.errors == []
                 await load.check(client, siblings=True)
 
-    run_for_real(story(), 50)
+    run_for_real(scenario(), 50)
     assert names(cluster) == ["c1", "c2"] == fleet.member_names(cluster.name, fleet.COORDINATOR)
     assert len(cluster.addresses) == 7 == len(dynamo_ray.attach(cluster.name).addresses)
     assert cluster.scale_coordinators(2, dry_run=True).starts == ()

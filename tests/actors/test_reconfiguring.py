@@ -42,7 +42,7 @@ def test_settings_change_under_load_and_stay(ray_here, tmp_path, monkeypatch):
     options = {"nodes": 3, "partitions": 4, "data_dir": tmp_path / "data"}
     with dynamo_ray.start("tuned", **options) as cluster:
 
-        async def story():
+        async def scenario():
             async with await dynamo_ray.connect_async("tuned", timeout_s=10) as client:
                 async with Load(client, 1) as load:
                     await asyncio.to_thread(change_in_two_attempts, cluster, monkeypatch)
@@ -50,7 +50,7 @@ def test_settings_change_under_load_and_stay(ray_here, tmp_path, monkeypatch):
                 await load.check(client)
                 await client.put("photo", PHOTO)
 
-        run_for_real(story())
+        run_for_real(scenario())
         cluster.restart(["n2"])  # Ray restarts the actor with its arguments
         cluster.add_node()
         until(lambda: len(rolling_restart.observe("tuned").configs) == 6)

@@ -115,7 +115,7 @@ def test_members_move_only_after_long_silence_of_machine(
     monkeypatch.setattr(relocation.placement, "replaced", look)
     monkeypatch.setattr(relocation, "relocate", lambda *about: followed.append((clock[0], *about)))
     with pytest.raises(KeyboardInterrupt):
-        relocation.watch_machines("carts", "c1")
+        relocation.monitor_machines("carts", "c1")
     assert followed[0] == (45 + relocation.SILENT_S, "carts", "c1", [LOST])
 
 

@@ -58,7 +58,7 @@ def a_file(where: Path) -> Path:
 
 
 def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"v" * 100 for i in range(500)}, w=3)
@@ -80,14 +80,14 @@ def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
             again = await back_up(cluster, tmp_path / "backups")
             assert again.name != where.name and len(listing(str(tmp_path / "backups"))) == 2
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize(("nodes", "partitions"), [(3, 8), (7, 32), (4, 2)])
 def test_backup_is_restored_into_cluster_of_another_size(
     tmp_path: Path, nodes: int, partitions: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         values = {f"k{i}": b"v%d" % i for i in range(300)}
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
@@ -120,13 +120,13 @@ def test_backup_is_restored_into_cluster_of_another_size(
                 key: value + b"+" for key, value in values.items()
             }
 
-    run(story())
+    run(scenario())
 
 
 def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
     tmp_path: Path,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({"same": b"1", "newer": b"1", "deleted": b"1"}, w=3)
@@ -141,11 +141,11 @@ def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
             assert found["same"].values == (b"1",) and found["newer"].values == (b"2",)
             assert not found["deleted"].found and found["later"].values == (b"1",)
 
-    run(story())
+    run(scenario())
 
 
 def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({"old": b"1", "both": b"1"}, w=3)
@@ -168,7 +168,7 @@ def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: 
             await restored(cluster, second)
             assert set((await client.get("both", strict=True)).values) == {b"1", b"there"}
 
-    run(story())
+    run(scenario())
 
 
 def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Pat
     another owner that still has the later dots would discard the new write as already seen.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("k", b"1", w=3)
@@ -201,7 +201,7 @@ def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Pat
             await client.put("k", b"last", context=found.context, w=3)
             assert (await client.get("k", r=3, strict=True)).values == (b"last",)
 
-    run(story())
+    run(scenario())
 
 
 def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
@@ -209,7 +209,7 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
 ) -> None:
     monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"v" for i in range(50)}, w=3)
@@ -225,13 +225,13 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
             with pytest.raises(UnavailableError):
                 await restored(cluster, where, dry_run=True)
 
-    run(story())
+    run(scenario())
 
 
 def test_restore_retries_only_temporary_refusals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v", w=3)
@@ -251,11 +251,11 @@ def test_restore_retries_only_temporary_refusals(
             refusals.append(Refused(Code.FORBIDDEN, "never"))
             assert await restored(cluster, where) == RestoreResult(1, ["n1"])
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_stays_unfinished_if_w_nodes_are_missing(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v", w=3)
@@ -268,7 +268,7 @@ def test_backup_stays_unfinished_if_w_nodes_are_missing(tmp_path: Path) -> None:
             states = [one.state for one in listing(str(tmp_path / "backups"))]
             assert sorted(states) == ["unfinished", "whole"]
 
-    run(story())
+    run(scenario())
 
 
 def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
@@ -281,7 +281,7 @@ def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
         await asyncio.sleep(0.2)
         return await read_page(reader, *args)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"v" for i in range(50)}, w=3)
@@ -294,7 +294,7 @@ def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
             assert [one.state for one in listing(str(tmp_path / "backups"))] == ["unfinished"]
 
     began = runtime.monotonic()
-    run(story())
+    run(scenario())
     assert runtime.monotonic() - began < 10
 
 
@@ -302,13 +302,13 @@ def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("made")
 
-    async def story() -> Path:
+    async def scenario() -> Path:
         async with Loopback(folder / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"v" * 50 for i in range(100)}, w=3)
             return await back_up(cluster, folder / "backups")
 
-    return run(story())
+    return run(scenario())
 
 
 @pytest.fixture
@@ -324,14 +324,14 @@ def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_pa
     path = f"{copy.name}/{file.name}"
     assert verify(*opened(str(copy)), ignore).keys() == {path}
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
             with pytest.raises(BackupRefusedError, match=file.name) as caught:
                 await restored(cluster, copy)
             assert caught.value.damaged.keys() == {path}
             assert not any(any(s.node.replica.maps) for s in cluster.nodes.values())
 
-    run(story())
+    run(scenario())
 
 
 def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, source: Path) -> None:
@@ -448,12 +448,12 @@ def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, ch
 def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             with pytest.raises(BackupError):
                 await back_up(cluster, tmp_path / "file")
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_path_is_split_into_place_and_name() -> None:

@@ -63,7 +63,7 @@ def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.node.exact_pages.PAGE_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             every = sorted(key.encode() for key in [*KEYS, "lease"])
@@ -76,7 +76,7 @@ def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
                 await scanned(cluster, client)
             assert (caught.value.required, caught.value.alive) == (2, 1)
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_scan_misses_no_key_while_partitions_move(
@@ -85,7 +85,7 @@ def test_exact_scan_misses_no_key_while_partitions_move(
     """Each key is at only two of its three owners, and one of those gives its slot away."""
     monkeypatch.setattr("dynamo_ray.core.node.exact_pages.PAGE_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=SMALL) as cluster:
             client = await cluster.connect(timeout_s=20)
             await cluster.kill_node("n4")
@@ -101,11 +101,11 @@ def test_exact_scan_misses_no_key_while_partitions_move(
                     assert len(found) == len(every) and set(found) == every
                 await moving
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             await client.put("ordinary", b"o")
@@ -123,11 +123,11 @@ def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) ->
             assert 0 < (found["lease"].left_s or 0) <= 1000 and not found["gone"].found
             assert (await client.get("ordinary")).value == b"o"
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_keeps_the_keys_that_first_seen_has_seen(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             for key in "ab":
@@ -141,11 +141,11 @@ def test_backup_keeps_the_keys_that_first_seen_has_seen(tmp_path: Path) -> None:
             client = await cluster.connect()
             assert await client.exact.first_seen([*"abc"]) == [False, False, True]
 
-    run(story())
+    run(scenario())
 
 
 def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             where = await back_up(cluster, client, tmp_path / "backups")
@@ -157,13 +157,13 @@ def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> No
             assert (await client.exact.get("k0")).value == b"newer"
             assert not (await client.exact.get("k1")).found
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_without_majority_works_only_without_exact_keys(tmp_path: Path) -> None:
     """With W=3, a single node has all ordinary keys, but exact keys still need a majority."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=4, w=3)
         async with Loopback(tmp_path / "a", nodes=3, settings=settings) as cluster:
             client = await filled(cluster)
@@ -176,11 +176,11 @@ def test_backup_without_majority_works_only_without_exact_keys(tmp_path: Path) -
             backup = await create(session, cluster.credentials, to, "1", ignore, exact=False)
             assert (backup.counts.keys, backup.exact_keys) == (1, 0)
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=4, w=3)
         async with Loopback(tmp_path / "a", nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
@@ -190,13 +190,13 @@ def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> 
             _, backup = opened(str(await back_up(cluster, client, tmp_path / "backups")))
             assert (backup.counts.keys, backup.exact_keys, backup.exact_lost) == (1, 0, [])
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Path) -> None:
     """Losing two of three disks does not prevent a backup of a cluster without exact keys."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect(timeout_s=20)
             await client.put("ordinary", b"o", w=3)
@@ -213,11 +213,11 @@ def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Pat
             _, backup = opened(str(where))
             assert (backup.counts.keys, backup.exact_lost) == (1, [0, 1, 2, 3])
 
-    run(story())
+    run(scenario())
 
 
 def test_damaged_exact_backup_file_is_named_by_verify(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             where = await back_up(cluster, await filled(cluster), tmp_path / "backups")
         file = sorted(where.glob("exact-*.arrow"))[-1]
@@ -230,11 +230,11 @@ def test_damaged_exact_backup_file_is_named_by_verify(tmp_path: Path) -> None:
                 await restored(cluster, where)
             assert await scanned(cluster, await cluster.connect()) == []
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("ordinary", b"o")
@@ -244,12 +244,12 @@ def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> 
             assert {file.name for file in where.iterdir()} == {"MANIFEST", *content["files"]}
             assert await restored(cluster, where) is None
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             await client.put("ordinary", b"o")
@@ -264,11 +264,11 @@ def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) 
         assert listed.state == "whole" and listed.backup is not None
         assert listed.backup.counts.keys == 1 and verify(*opened(str(where)), ignore) == {}
 
-    run(story())
+    run(scenario())
 
 
 def test_votes_on_an_exact_key_show_each_owners_version(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             session, credentials = client.session, cluster.credentials
@@ -289,11 +289,11 @@ def test_votes_on_an_exact_key_show_each_owners_version(tmp_path: Path) -> None:
             (behind,) = [vote for vote in votes if vote.name == "n3"]
             assert (behind.version, behind.votes, behind.latest) == (1, True, False)
 
-    run(story())
+    run(scenario())
 
 
 def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             client = await filled(cluster)
             session, credentials = client.session, cluster.credentials
@@ -317,11 +317,11 @@ def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> N
             _, votes = await votes_on(session, credentials, b"k0")
             assert all(vote.votes for vote in votes)
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_list_request_is_refused_if_its_epoch_differs(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
             nodes = NodeConnections(placed(cluster.config, cluster.view()), cluster.credentials)
             (node,) = [one.node for one in nodes.ring.members if one.name == "n1"]
@@ -334,4 +334,4 @@ def test_exact_list_request_is_refused_if_its_epoch_differs(tmp_path: Path) -> N
                 assert isinstance(refused, Refused) and refused.code == Code.BAD_REQUEST
             nodes.close()
 
-    run(story())
+    run(scenario())

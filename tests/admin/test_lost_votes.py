@@ -28,7 +28,7 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
     def as_before(self: NodeServer, connection: Any, call: int, fields: list[Any]) -> None:
         as_now(self, connection, call, fields if len(fields) == 1 else [])
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             await cluster.settled()
             for name in ("n1", "n2"):
@@ -41,11 +41,11 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
             with pytest.raises(BadRequestError, match="n1, n2, n3 refused the request to accept"):
                 await accept_losses(inside)
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             await cluster.settled()
             exact = (await cluster.connect()).exact
@@ -79,4 +79,4 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
                 await exact.put("k1", b"more")
             ).version > VERSION_GAP  # above every earlier version
 
-    run(story())
+    run(scenario())

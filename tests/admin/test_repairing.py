@@ -52,7 +52,7 @@ def forget(server: NodeServer, count: int) -> int:
 
 
 def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         # No hints are kept, as if the stand-ins were full or had died too.
         settings = Settings(partitions=8, times=SETTINGS.times, limits=Limits(hint_bytes=1))
         async with Loopback(tmp_path, nodes=4, settings=settings) as cluster:
@@ -67,11 +67,11 @@ def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None
             found = await verify(client.session, cluster.credentials)
             assert found.are_equal and found.partitions == 8 and not found.doubted
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
             await client.put_many(dict.fromkeys(KEYS, b"x"), w=3)
@@ -98,11 +98,11 @@ def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> 
             known = await status(client.session, cluster.credentials)
             assert all(node.repair["demanded"] == 0 for node in known.nodes)
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 def test_repair_of_one_partition_leaves_the_others(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
             await client.put_many(dict.fromkeys(KEYS, b"x"), w=3)
@@ -117,11 +117,11 @@ def test_repair_of_one_partition_leaves_the_others(tmp_path: Path) -> None:
             found = await verify(client.session, cluster.credentials, [wanted])
             assert found.are_equal and found.partitions == 1
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
             await client.put_many(dict.fromkeys(KEYS, b"x"), w=3)
@@ -135,11 +135,11 @@ def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
             assert not found.are_equal and not found.differences
             assert {name for names in found.unread.values() for name in names} == {"n4"}
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 def test_client_may_compare_copies_but_not_send_confirm(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             record = cluster.nodes["n1"].record
             assert record is not None
@@ -156,12 +156,12 @@ def test_client_may_compare_copies_but_not_send_confirm(tmp_path: Path) -> None:
                 assert (kind, fields[0]) == (Refused.KIND, Code.BAD_REQUEST)
             connection.close()
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
             await client.put_many(dict.fromkeys(KEYS, b"x"), w=3)
@@ -178,17 +178,17 @@ def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
             asyncio.get_running_loop().call_later(0.5, arrive)
             assert (await verify(client.session, cluster.credentials)).are_equal
 
-    run(story(), 40)
+    run(scenario(), 40)
 
 
 @pytest.mark.parametrize("partition", [8, 9])
 def test_repair_of_invalid_partition_reports_all_nodes_as_silent(
     tmp_path: Path, partition: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect(timeout_s=10)
             done = await repair(client.session, cluster.credentials, partition)
             assert all(one.silent for one in done.nodes)
 
-    run(story(), 40)
+    run(scenario(), 40)

@@ -46,7 +46,7 @@ def test_partition_read_returns_the_states_that_nodes_hold(
 ) -> None:
     monkeypatch.setattr(pages, "COPY_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=Settings(partitions=4)) as cluster:
             client = await cluster.connect()
             keys = [os.urandom(1 + i % 40) for i in range(200)]
@@ -57,11 +57,11 @@ def test_partition_read_returns_the_states_that_nodes_hold(
             for key, state in found.items():
                 assert state in cluster.states_of(key).values()
 
-    run(story())
+    run(scenario())
 
 
 def test_partition_read_includes_hints_and_fails_with_w_nodes_down(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=ONE) as cluster:
             client = await cluster.connect()
             first, second, _ = cluster.owners_of(b"k")
@@ -73,11 +73,11 @@ def test_partition_read_includes_hints_and_fails_with_w_nodes_down(tmp_path: Pat
                 await read_all(cluster)
             assert (caught.value.required, caught.value.alive) == (4, 3)
 
-    run(story())
+    run(scenario())
 
 
 def test_doubted_node_does_not_count_for_a_partition_read(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v", w=3)
@@ -89,7 +89,7 @@ def test_doubted_node_does_not_count_for_a_partition_read(tmp_path: Path) -> Non
             with pytest.raises(UnavailableError, match="1 of 3 nodes"):
                 await read_all(cluster)
 
-    run(story())
+    run(scenario())
 
 
 def test_node_that_rejoins_is_used_for_the_next_partition(
@@ -97,7 +97,7 @@ def test_node_that_rejoins_is_used_for_the_next_partition(
 ) -> None:
     monkeypatch.setattr("dynamo_ray.admin.node_connections.RECONNECT_S", 0.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=2)) as cluster:
             client = await cluster.connect()
             async with open_reader(client.session, cluster.credentials) as reader:
@@ -109,14 +109,14 @@ def test_node_that_rejoins_is_used_for_the_next_partition(
                 await cluster.kill_node("n2")
                 assert not [rows async for rows in reader.states(1)], "n1 should be used again"
 
-    run(story())
+    run(scenario())
 
 
 def test_large_states_come_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
     limits = {"value_bytes": 4096, "sibling_bytes": 8192, "batch_bytes": 8192, "frame_bytes": 16384}
     settings = settings_from({"partitions": 1, "limits": limits})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             for i in range(25):
@@ -125,7 +125,7 @@ def test_large_states_come_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
             assert len(found) == 25
             assert all(len(values(decode(state))[0]) == 3000 for state in found.values())
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize(("page_keys", "when"), [(200, 1), (7, 1), (7, 2), (7, 3)])
@@ -139,7 +139,7 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
     """
     monkeypatch.setattr(pages, "COPY_KEYS", page_keys)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=ONE) as cluster:
             client = await cluster.connect()
             lost, first, second = cluster.owners_of(b"k")
@@ -178,7 +178,7 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
     def hold(deliver: Any, cluster: Loopback, *args: Any) -> list[Any]:
         return deliver(*args) if "home" in vars(cluster) else []
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("prefix", [b"b", b"b\0", b"b\xff", b"\xff", b"\0", b"bb"])
@@ -189,7 +189,7 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
     letters = [b"\0", b"a", b"b", b"c", b"\xfe", b"\xff"]
     keys = [b"".join(some) for length in (1, 2, 3) for some in product(letters, repeat=length)]
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(keys, b"x"), w=3)
@@ -202,7 +202,7 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
             assert found == sorted(key for key in keys if key.startswith(prefix))
             assert field_counts.count(4) == 2, "each old node should get the new request only once"
 
-    run(story())
+    run(scenario())
 
 
 def as_before(

@@ -103,7 +103,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
 ) -> None:
     """Both copies move to new nodes that the reader does not know yet."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
             async with open_reader(session, cluster.credentials) as reader:
@@ -114,7 +114,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
             found = [key async for page in scan(session, cluster.credentials) for key in page]
             assert found == KEYS
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("kind", [COPY, SCAN])
@@ -126,7 +126,7 @@ def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
     monkeypatch.setattr(pages, "COPY_KEYS", 7)
     monkeypatch.setattr(pages, "SCAN_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             owners = {first.me, second.me, third.me}
@@ -145,7 +145,7 @@ def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
                 assert found == KEYS and done
                 assert reader.missing == {second.me}
 
-    run(story())
+    run(scenario())
 
 
 def test_partition_read_includes_hints_at_a_node_that_just_joined(
@@ -153,7 +153,7 @@ def test_partition_read_includes_hints_at_a_node_that_just_joined(
 ) -> None:
     """The new node holds one of the two copies and is missing from the reader's view."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             client = await cluster.connect()
             refreshing = client.session._refreshing
@@ -172,7 +172,7 @@ def test_partition_read_includes_hints_at_a_node_that_just_joined(
                 assert (await all_of(reader)).keys() == set(KEYS)
             assert cluster.hints() == len(KEYS), "the copies should still be hinted"
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_is_complete_if_a_partition_moves_meanwhile(
@@ -180,7 +180,7 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
 ) -> None:
     monkeypatch.setattr(pages, "COPY_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=4, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
 
@@ -196,14 +196,14 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
             assert backups.verify(folder, backup, lambda *_: None) == {}
             assert backup.origin.complete == ["n1", "n2", "n3", "n4", "n5", "n6"]
 
-    run(story())
+    run(scenario())
 
 
 def test_replacement_node_is_read_once_it_has_copied_all_data(
     tmp_path: Path,
 ) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
             names = cluster.owners_of(b"k")
@@ -218,7 +218,7 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
                 assert (await all_of(reader)).keys() == set(KEYS)
                 assert reader.missing == {second.me}
 
-    run(story())
+    run(scenario())
 
 
 def test_owner_with_an_outdated_ring_counts_as_missing(
@@ -226,7 +226,7 @@ def test_owner_with_an_outdated_ring_counts_as_missing(
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.scan.retries.TRIES", 3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             before = second.ring
@@ -239,11 +239,11 @@ def test_owner_with_an_outdated_ring_counts_as_missing(
                 with pytest.raises(UnavailableError, match="3 of 5 nodes"):
                     await all_of(reader)
 
-    run(story())
+    run(scenario())
 
 
 def test_verify_compares_the_current_owners(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, *_) = await with_two_copies(cluster)
             await move(cluster, first, await newcomer(cluster, "n5"))
@@ -253,14 +253,14 @@ def test_verify_compares_the_current_owners(tmp_path: Path) -> None:
             assert difference.keys == len(KEYS) and difference.lacking["n5"] == 0
             assert difference.lacking[cluster.owners_of(b"k")[2]] == len(KEYS)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("step", [Compare, Enumerate])
 def test_verify_reports_no_false_difference_if_a_partition_moves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: type
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             new = await newcomer(cluster, "n5")
@@ -278,7 +278,7 @@ def test_verify_reports_no_false_difference_if_a_partition_moves(
             found = await verify(session, cluster.credentials)
             assert done and found.are_equal and not found.doubted
 
-    run(story())
+    run(scenario())
 
 
 async def repaired(cluster: Loopback, session: Session, act: Move) -> RepairResult:
@@ -297,7 +297,7 @@ async def repaired(cluster: Loopback, session: Session, act: Move) -> RepairResu
 def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
     """The owner that should lead the comparison gives its slot away before it starts."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             forget(second)
@@ -309,7 +309,7 @@ def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
             assert found.is_whole and [node.name for node in found.nodes][-1] == "n5"
             assert len({len(one.node.replica.maps[0]) for one in (new, second, third)}) == 1
 
-    run(story())
+    run(scenario())
 
 
 def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
@@ -318,7 +318,7 @@ def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
     """A partition refuses writes during a handover, so its copies may differ for longer."""
     monkeypatch.setattr("dynamo_ray.admin.verify.SETTLE_S", 0.2)
 
-    async def story(is_on_its_way: bool) -> bool:
+    async def scenario(is_on_its_way: bool) -> bool:
         async with Loopback(tmp_path / str(is_on_its_way), nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             if is_on_its_way:
@@ -336,14 +336,14 @@ def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
             asyncio.get_running_loop().call_later(0.7, arrive)
             return (await verify(session, cluster.credentials)).are_equal
 
-    assert run(story(True)) and not run(story(False))
+    assert run(scenario(True)) and not run(scenario(False))
 
 
 def test_verify_names_a_node_that_stops_answering_midway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             session, (_, _, third) = await with_two_copies(cluster)
             ask = _Comparison._ask
@@ -357,7 +357,7 @@ def test_verify_names_a_node_that_stops_answering_midway(
             name = cluster.owners_of(b"k")[2]
             assert not found.are_equal and found.unread == {0: [name]}
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
@@ -367,7 +367,7 @@ def test_restore_uses_the_current_owners(
     """Two slots have moved since the restore's view was taken, and the third owner is down."""
     monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.5)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=4, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
             where, view = str(tmp_path / "backups"), cluster.view()
@@ -390,4 +390,4 @@ def test_restore_uses_the_current_owners(
                 for one in (new, cluster.nodes[spare]):
                     assert sorted(one.node.replica.maps[0]) == KEYS
 
-    run(story())
+    run(scenario())

@@ -26,7 +26,7 @@ from tests.support.loopback import Loopback, Threaded, run, run_for_real, until
 
 
 def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, zones=("a", "b")) as cluster:
             client = await cluster.connect()
             await until(lambda: len(client.session._channels) == 2)
@@ -51,11 +51,11 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
             plain = json.loads(json.dumps(found.to_dict()))
             assert plain["schema"] == "dynamo_ray.status/1" and plain["healthy"]
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await cluster.kill_node("n1")
@@ -79,7 +79,7 @@ def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
             found = await status(client.session, client_credentials(cluster.token))
             assert found.healthy
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 @pytest.mark.parametrize(("failure", "state"), [("LOST", "down"), ("TIMED_OUT", "silent")])
@@ -90,20 +90,20 @@ def test_status_shows_lost_connection_as_down_and_timeout_as_silent(
     async def request(*_: Any) -> None:
         raise CallError(Failure[failure])
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             monkeypatch.setattr(Connection, "request", request)
             found = await status(client.session, client_credentials(cluster.token))
             assert {node.state for node in found.nodes} == {state}
 
-    run(story())
+    run(scenario())
 
 
 def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
     """The accept queue of a process that has been hung for a long time is full."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         with ExitStack() as stack:
             full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
             port = full.getsockname()[1]
@@ -115,11 +115,11 @@ def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
             assert await is_listening(hung)
         assert not await is_listening(hung)
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_scan_finds_every_key_once(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=Settings(partitions=32)) as cluster:
             client = await cluster.connect()
             wanted = {f"key:{i}".encode() for i in range(700)}
@@ -148,7 +148,7 @@ def test_scan_finds_every_key_once(tmp_path: Path) -> None:
             ):
                 [page async for page in scan(client.session, credentials)]
 
-    run(story())
+    run(scenario())
 
 
 def test_scan_pages_through_a_large_partition(
@@ -156,7 +156,7 @@ def test_scan_pages_through_a_large_partition(
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.replica.pages.SCAN_KEYS", 7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             wanted = {os.urandom(1 + i % 40) for i in range(3000)}
@@ -164,7 +164,7 @@ def test_scan_pages_through_a_large_partition(
             pages = [page async for page in scan(client.session, client_credentials(cluster.token))]
             assert {key for page in pages for key in page} == wanted
 
-    run(story(), 30)
+    run(scenario(), 30)
 
 
 def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> Non
 
 
 def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             for name in ("n1", "n2", "n3", "n4", "n5"):
@@ -202,7 +202,7 @@ def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
             for name in ("n1", "n2", "n3", "n4", "n5"):
                 cluster.wake(name)
 
-    run(story())
+    run(scenario())
 
 
 def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> None:
@@ -220,7 +220,7 @@ def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> 
 def test_scan_includes_hinted_copies_and_refuses_partial_results(
     tmp_path: Path,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             first, second, _ = cluster.owners_of(b"k")
@@ -234,7 +234,7 @@ def test_scan_includes_hinted_copies_and_refuses_partial_results(
                 async for _ in scan(client.session, client_credentials(cluster.token)):
                     pass
 
-    run(story())
+    run(scenario())
 
 
 def test_the_live_keys_of_an_earlier_release_are_estimated_as_its_stored_keys() -> None:

@@ -407,7 +407,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
         addresses = [f"{host}:{port}" for host, port in cluster.addresses]
         save_profile(Profile("carts", "", addresses, token))
 
-    async def story() -> None:
+    async def scenario() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)
         after.config, after.secrets = before.config, before.secrets
         async with AsyncExitStack() as running:
@@ -427,7 +427,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
                         break
             await client.close()
 
-    run(story(), 60)
+    run(scenario(), 60)
 
 
 def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
@@ -438,7 +438,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     monkeypatch.setattr(embedded_restarts, "DRAIN_S", 0.05)
     monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0.1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)
         other = Loopback(tmp_path / "c", nodes=3)
         after.config, after.secrets = before.config, before.secrets
@@ -464,7 +464,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
             assert not any(other.states_of(b"key").values()), "wrote to the wrong cluster"
             await client.close()
 
-    run(story(), 90)
+    run(scenario(), 90)
 
 
 def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> None:

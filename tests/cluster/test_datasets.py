@@ -19,8 +19,8 @@ from dynamo_ray.cluster import datasets as module
 from dynamo_ray.cluster import lifecycle as clusters
 from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.cluster.datasets import (
-    Reading,
-    Writing,
+    ReadSpec,
+    WriteSpec,
     check_dataset,
     read_dataset,
     sum_counts,
@@ -54,11 +54,11 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
         yield threaded
 
 
-def way(threaded: Threaded) -> ConnectArguments:
+def arguments(threaded: Threaded) -> ConnectArguments:
     return ConnectArguments(address=",".join(threaded.address), token=threaded.cluster.token)
 
 
-def rows_of(read: Reading, partitions: Any = range(256)) -> list[tuple[bytes, Any]]:
+def rows_of(read: ReadSpec, partitions: Any = range(256)) -> list[tuple[bytes, Any]]:
     found = list(tables(read, partitions))
     for table in found:
         assert read.schema is None or table.schema == read.schema
@@ -69,13 +69,13 @@ WANTED = {**{b"k%d" % i: b"%d" % i for i in range(500)}, b"young": b"y"}
 
 
 def test_read_with_prefix_returns_only_matching_keys(served: Threaded) -> None:
-    read = Reading(way(served), last_write_wins, None, b"k1")
+    read = ReadSpec(arguments(served), last_write_wins, None, b"k1")
     assert dict(rows_of(read)) == {key: value for key, value in WANTED.items() if key[:2] == b"k1"}
 
 
 def test_split_read_returns_each_live_key_once(served: Threaded, monkeypatch: Any) -> None:
     monkeypatch.setattr(module, "TABLE_ROWS", 100)
-    read = Reading(way(served), last_write_wins, None)
+    read = ReadSpec(arguments(served), last_write_wins, None)
     shares = [rows_of(read, range(i, 256, 3)) for i in range(3)]
     assert all(shares) and len(list(tables(read, range(256)))) == 5
     rows = [row for share in shares for row in share]
@@ -84,25 +84,27 @@ def test_split_read_returns_each_live_key_once(served: Threaded, monkeypatch: An
 
 def test_siblings_raise_error_or_are_listed_or_resolved(served: Threaded) -> None:
     with pytest.raises(ConflictError, match=r"the key b'twice' has 2") as caught:
-        rows_of(Reading(way(served), "error", None))
+        rows_of(ReadSpec(arguments(served), "error", None))
     assert caught.value.key == b"twice" and set(caught.value.siblings) == {b"1", b"2"}
-    listed = dict(rows_of(Reading(way(served), "list", None)))
+    listed = dict(rows_of(ReadSpec(arguments(served), "list", None)))
     assert set(listed.pop(b"twice")) == {b"1", b"2"}
     assert listed == {key: [value] for key, value in WANTED.items()}
-    joined = Reading(way(served), lambda found: b"-".join(one.value for one in found), "utf8")
+    joined = ReadSpec(
+        arguments(served), lambda found: b"-".join(one.value for one in found), "utf8"
+    )
     assert dict(rows_of(joined))[b"twice"] in ("1-2", "2-1")
-    text = Reading(way(served), lambda found: "7", "json")  # type: ignore[arg-type,return-value]
+    text = ReadSpec(arguments(served), lambda found: "7", "json")  # type: ignore[arg-type,return-value]
     partition = next(p for p in range(256) if b"twice" in dict(rows_of(joined, [p])))
     assert dict(rows_of(text, [partition]))[b"twice"] == 7
     with pytest.raises(WrongTypeError, match="a resolver must return bytes, not NoneType"):
-        rows_of(Reading(way(served), lambda found: None, None))  # type: ignore[arg-type,return-value]
+        rows_of(ReadSpec(arguments(served), lambda found: None, None))  # type: ignore[arg-type,return-value]
     with pytest.raises(ConflictError, match="the key b'twice' has 2"):
-        rows_of(Reading(way(served), keep_all, None))
+        rows_of(ReadSpec(arguments(served), keep_all, None))
 
 
 def test_codec_decodes_values(served: Threaded) -> None:
-    read = Reading(way(served), last_write_wins, "json")
-    anything = Reading(read.way, "list", None)
+    read = ReadSpec(arguments(served), last_write_wins, "json")
+    anything = ReadSpec(read.arguments, "list", None)
     partition = next(p for p in range(256) if rows_of(anything, [p]))
     with pytest.raises(ValueError) as caught:
         rows_of(read)
@@ -113,10 +115,10 @@ def test_codec_decodes_values(served: Threaded) -> None:
 def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         threaded.run(threaded.cluster.kill_node("n1"))
-        assert rows_of(Reading(way(threaded), "error", None)) == []
+        assert rows_of(ReadSpec(arguments(threaded), "error", None)) == []
         threaded.run(threaded.cluster.kill_node("n2"))
         with pytest.raises(UnavailableError, match="1 of 3 nodes"):
-            rows_of(Reading(way(threaded), "error", None))
+            rows_of(ReadSpec(arguments(threaded), "error", None))
 
 
 def test_rows_are_written_and_counted(tmp_path: Path) -> None:
@@ -125,29 +127,37 @@ def test_rows_are_written_and_counted(tmp_path: Path) -> None:
             pa.table({"id": ["a", "b"], "v": [{"n": 1}, {"n": 2}], "more": [0, 0]}),
             pa.table({"id": ["c"], "v": [{"n": 3}]}),
         ]
-        tally = write_tables(Writing(way(threaded), ("id", "v"), "json", WriteOptions()), data)
+        tally = write_tables(
+            WriteSpec(arguments(threaded), ("id", "v"), "json", WriteOptions()), data
+        )
         assert tally == Tally(objects=3, bytes=21)
-        read = Reading(way(threaded), "error", "json")
+        read = ReadSpec(arguments(threaded), "error", "json")
         assert dict(rows_of(read)) == {b"a": {"n": 1}, b"b": {"n": 2}, b"c": {"n": 3}}
         large = [pa.table({"key": ["a", "b"], "value": [b"x" * (2 << 20), b"y"]})]
-        tally = write_tables(Writing(way(threaded), ("key", "value"), None, WriteOptions()), large)
+        tally = write_tables(
+            WriteSpec(arguments(threaded), ("key", "value"), None, WriteOptions()), large
+        )
         assert (tally.objects, tally.refused, set(tally.failures)) == (1, 1, {b"a"})
 
 
 def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
-        raw = Writing(way(threaded), ("key", "value"), None, WriteOptions())
+        raw = WriteSpec(arguments(threaded), ("key", "value"), None, WriteOptions())
         data = pa.table({"key": ["a", "b", None, "d"], "value": [b"1", None, b"3", b"4"]})
         tally = write_tables(raw, [data])
         assert (tally.objects, tally.refused, set(tally.failures)) == (2, 2, {b"b", None})
         assert all(isinstance(error, WrongTypeError) for error in tally.failures.values())
         numbers = pa.table({"key": ["n", "m"], "value": [5, 6]})
-        tally = write_tables(Writing(raw.way, raw.columns, "bytes", WriteOptions()), [numbers])
+        tally = write_tables(
+            WriteSpec(raw.arguments, raw.columns, "bytes", WriteOptions()), [numbers]
+        )
         assert (tally.objects, set(tally.failures)) == (0, {b"n", b"m"})
         floats = pa.table({"key": ["x", "y"], "value": [1.5, float("nan")]})
-        tally = write_tables(Writing(raw.way, raw.columns, "json", WriteOptions()), [floats])
+        tally = write_tables(
+            WriteSpec(raw.arguments, raw.columns, "json", WriteOptions()), [floats]
+        )
         assert (tally.objects, set(tally.failures)) == (1, {b"y"})
-        assert dict(rows_of(Reading(raw.way, "error", None))) == {
+        assert dict(rows_of(ReadSpec(raw.arguments, "error", None))) == {
             b"a": b"1",
             b"d": b"4",
             b"x": b"1.5",
@@ -168,7 +178,7 @@ def test_a_block_that_cannot_be_written_fails_alone(
 ) -> None:
     """Blocks of one dataset can differ, because Ray Data infers a schema for each block."""
     good = [pa.table({"key": [f"{n}"], "value": [b"good"]}) for n in range(2)]
-    writing = Writing(way(served), ("key", "value"), None, WriteOptions(ttl_s=0.001))
+    writing = WriteSpec(arguments(served), ("key", "value"), None, WriteOptions(ttl_s=0.001))
     tally = write_tables(writing, [good[0], pa.table(block), good[1]])
     assert (tally.objects, tally.refused, set(tally.failures)) == (2, 2, failed)
     assert all(why in str(error) for error in tally.failures.values())
@@ -183,7 +193,9 @@ def test_write_ends_with_error_if_no_node_is_reachable(tmp_path: Path, monkeypat
             threaded.run(threaded.cluster.kill_node(node))
         many = [pa.table({"key": [f"{i}"], "value": [b"v"]}) for i in range(5000)]
         with pytest.raises(BatchError, match=r"the rest was not tried.*0 can be reached") as caught:
-            write_tables(Writing(way(threaded), ("key", "value"), None, WriteOptions()), many)
+            write_tables(
+                WriteSpec(arguments(threaded), ("key", "value"), None, WriteOptions()), many
+            )
         assert caught.value.retryable and len(caught.value.failures) <= pouring.AT_ONCE
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.monitor.samples import Reading
+from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.redis.admin.status import redis_status
 
 OWNERS = (("n1", "n2", "n3"),) * 8
@@ -46,10 +46,10 @@ def counts(puts: int = 0, seconds: float = 0.003, **more: Any) -> dict[str, Any]
     }
 
 
-def reading(at: float, *nodes: NodeStatus, **given: Any) -> Reading:
+def sample(at: float, *nodes: NodeStatus, **given: Any) -> Sample:
     """Return a reading at time `at` of coordinator c1 and the given nodes (default: n1 to n3)."""
     found = list(nodes) or [node("n1"), node("n2"), node("n3")]
     pool = given.pop("coordinators", [coordinator(uptime_s=at)])
     status = Status("shop", "ab" * 16, 3, 2, 2, 8, "written", found, pool, redis=redis_status(pool))
-    default = Reading(at, 0.01, status, OWNERS, {"c1": counts()})
+    default = Sample(at, 0.01, status, OWNERS, {"c1": counts()})
     return replace(default, **given)

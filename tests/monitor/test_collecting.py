@@ -14,7 +14,7 @@ import trustme
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.monitor import collecting
 from dynamo_ray.monitor.collecting import Collector
-from dynamo_ray.monitor.samples import Reading
+from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.wire.encryption import ENVIRONMENT
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
@@ -32,18 +32,18 @@ async def _collecting(folder: Path, nodes: int = 3) -> AsyncIterator[tuple[Loopb
             collector.close()
 
 
-async def _until(collector: Collector, wanted: dict[str, str]) -> Reading:
+async def _until(collector: Collector, wanted: dict[str, str]) -> Sample:
     """Take readings until the members are in the `wanted` states, and return the last one."""
     for _ in range(300):
-        reading = await collector.poll(5.0)
-        if wanted.items() <= {n: s.partition(" ")[0] for n, s in reading.states.items()}.items():
-            return reading
+        sample = await collector.poll(5.0)
+        if wanted.items() <= {n: s.partition(" ")[0] for n, s in sample.states.items()}.items():
+            return sample
         await asyncio.sleep(0.02)
-    raise TimeoutError(f"expected the states {wanted}, got {reading.states}")
+    raise TimeoutError(f"expected the states {wanted}, got {sample.states}")
 
 
 def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"x" for i in range(30)}, w=3)
@@ -56,11 +56,11 @@ def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> No
             assert numbers["n1"]["dynamo_keys"] == [[30]]
             assert "dynamo_operations_total" in numbers["c1"]
 
-    run(story())
+    run(scenario())
 
 
 def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
             before = {name: len(one.listener.connections) for name, one in cluster.nodes.items()}
@@ -69,23 +69,23 @@ def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.Mo
             after = {name: len(one.listener.connections) for name, one in cluster.nodes.items()}
             assert after == before
 
-    run(story())
+    run(scenario())
 
 
 def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             before = await collector.poll(5.0)
             await cluster.kill_node("n2")
-            reading = await collector.poll(5.0)
-            assert reading.states["n2"] == "down" and reading.copies_up == {2: 256}
-            assert reading.numbers()["n2"] == {"dynamo_member_up": [[0]]}, "no stale metrics"
+            sample = await collector.poll(5.0)
+            assert sample.states["n2"] == "down" and sample.copies_up == {2: 256}
+            assert sample.numbers()["n2"] == {"dynamo_member_up": [[0]]}, "no stale metrics"
             await cluster.start_node("n2", first_start=False)
             after = await _until(collector, {"n2": "up"})
             runs = [one.status.nodes[1].incarnation for one in (before, after)]
             assert runs[0] != runs[1]
 
-    run(story())
+    run(scenario())
 
 
 def test_node_with_closed_connection_is_reported_as_down(
@@ -93,33 +93,33 @@ def test_node_with_closed_connection_is_reported_as_down(
 ) -> None:
     """A node with a closed connection is down, even while the reconnect is still pending."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
             monkeypatch.setattr(collecting, "connect", lambda *to, **given: asyncio.sleep(60))
             await cluster.kill_node("n2")
             assert (await collector.poll(0.3)).states["n2"] == "down"
 
-    run(story())
+    run(scenario())
 
 
 def test_reading_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
             cluster.hang("n1")
             cluster.hang("n3")
             started = asyncio.get_running_loop().time()
-            reading = await collector.poll(0.3)
-            assert time.time() - reading.at >= 0.3, "the reading must be dated by its start"
+            sample = await collector.poll(0.3)
+            assert time.time() - sample.at >= 0.3, "the reading must be dated by its start"
             took_s = asyncio.get_running_loop().time() - started
             assert took_s < 0.9, "the reading must not wait for the 1 s request timeout"
-            assert reading.states["n1"] == "silent" and reading.status.nodes[0].pid == 0
+            assert sample.states["n1"] == "silent" and sample.status.nodes[0].pid == 0
             cluster.wake("n1")
             cluster.wake("n3")
             await _until(collector, {"n1": "up", "n3": "up"})
 
-    run(story())
+    run(scenario())
 
 
 def test_node_that_hangs_for_long_stays_silent_until_killed(
@@ -128,7 +128,7 @@ def test_node_that_hangs_for_long_stays_silent_until_killed(
     async def never_listens(record: MemberRecord) -> bool:
         return False
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
             cluster.hang("n1")
@@ -140,17 +140,17 @@ def test_node_that_hangs_for_long_stays_silent_until_killed(
             await cluster.kill_node("n1")
             await _until(collector, {"n1": "down"})
 
-    run(story())
+    run(scenario())
 
 
 def test_collector_reads_encrypted_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENVIRONMENT, str(write(tmp_path / "tls", trustme.CA())))
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _collecting(tmp_path) as (_, collector):
-            reading = await _until(collector, {"n1": "up", "c1": "up"})
+            sample = await _until(collector, {"n1": "up", "c1": "up"})
             for member in ("n1", "c1"):
-                [[ends]] = reading.numbers()[member]["dynamo_certificate_expiry_timestamp_seconds"]
-                assert ends > reading.at
+                [[ends]] = sample.numbers()[member]["dynamo_certificate_expiry_timestamp_seconds"]
+                assert ends > sample.at
 
-    run(story())
+    run(scenario())

@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.monitor.exposition import render_metrics
 from dynamo_ray.monitor.samples import KNOWN_FAMILIES
-from tests.monitor.samples import coordinator, counts, node, reading
+from tests.monitor.samples import coordinator, counts, node, sample
 
 PROMTOOL = os.environ.get("PROMTOOL") or shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(
@@ -22,7 +22,7 @@ LINE = re.compile(r'[a-z_]+\{(?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)+\} [-+0-9.e]
 
 def test_exposed_lines_follow_prometheus_format() -> None:
     text = render_metrics(
-        reading(9.0, node("n1", hints={'"n\\2\n': 3}), metrics={"c1": counts(5, 0.02)})
+        sample(9.0, node("n1", hints={'"n\\2\n': 3}), metrics={"c1": counts(5, 0.02)})
     )
     samples = [line for line in text.splitlines() if not line.startswith("#")]
     assert not [line for line in samples if not LINE.fullmatch(line)]
@@ -37,7 +37,7 @@ def test_exposed_lines_follow_prometheus_format() -> None:
 
 
 def test_silent_node_exposes_only_that_it_is_down() -> None:
-    text = render_metrics(reading(9.0, node("n1"), node("n2", state="silent", pid=0)))
+    text = render_metrics(sample(9.0, node("n1"), node("n2", state="silent", pid=0)))
     assert [line for line in text.splitlines() if 'member="n2"' in line] == [
         'dynamo_member_up{cluster="shop",member="n2",role="node"} 0'
     ]
@@ -56,7 +56,7 @@ def _of_everything() -> str:
         exact={"keys": 1, "live_keys": 1, "without_votes": 0},
     )
     return render_metrics(
-        reading(9.0, full, coordinators=[coordinator(version="1.0", in_flight=1, late_replies=2)])
+        sample(9.0, full, coordinators=[coordinator(version="1.0", in_flight=1, late_replies=2)])
     )
 
 

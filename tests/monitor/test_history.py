@@ -8,26 +8,26 @@ import pytest
 
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.samples import Reading
-from tests.monitor.samples import coordinator, counts, node, reading
+from dynamo_ray.monitor.samples import Sample
+from tests.monitor.samples import coordinator, counts, node, sample
 
 PUTS = "dynamo_operations_total"
 TOOK = "dynamo_request_seconds"
 
 
-def _history(*readings: Reading) -> History:
+def _history(*samples: Sample) -> History:
     history = History()
-    for one in readings:
+    for one in samples:
         history.add(one)
     return history
 
 
 def test_rate_is_per_second_at_any_reading_interval() -> None:
     history = _history(
-        reading(100.0, metrics={"c1": counts(1000)}),
-        reading(101.0, metrics={"c1": counts(1010)}),
-        reading(103.0, metrics={"c1": counts(1050)}),
-        reading(103.5, metrics={"c1": counts(1050)}),
+        sample(100.0, metrics={"c1": counts(1000)}),
+        sample(101.0, metrics={"c1": counts(1010)}),
+        sample(103.0, metrics={"c1": counts(1050)}),
+        sample(103.5, metrics={"c1": counts(1050)}),
     )
     assert history.times() == [100.0, 101.0, 103.0, 103.5]
     assert history.rate(PUTS) == [None, 10.0, 20.0, 0.0], "the first reading has no rate"
@@ -43,11 +43,11 @@ def test_rate_is_correct_after_counter_restart() -> None:
     back = [coordinator(pid=201, uptime_s=1.0)]
     more = [coordinator(pid=201, uptime_s=2.0)]
     history = _history(
-        reading(100.0, metrics={"c1": counts(1000)}),
-        reading(101.0, metrics={"c1": counts(1010)}),
-        reading(102.0, metrics={}, coordinators=away),
-        reading(103.0, metrics={"c1": counts(2000)}, coordinators=back),
-        reading(104.0, metrics={"c1": counts(2007)}, coordinators=more),
+        sample(100.0, metrics={"c1": counts(1000)}),
+        sample(101.0, metrics={"c1": counts(1010)}),
+        sample(102.0, metrics={}, coordinators=away),
+        sample(103.0, metrics={"c1": counts(2000)}, coordinators=back),
+        sample(104.0, metrics={"c1": counts(2007)}, coordinators=more),
     )
     assert history.rate(PUTS) == [None, 10.0, None, None, 7.0]
 
@@ -60,8 +60,8 @@ def test_rate_is_correct_after_counter_restart() -> None:
 def test_a_restart_between_two_readings_is_noticed(puts: int, told: dict[str, Any]) -> None:
     pool = [coordinator(**{"uptime_s": 101.0, **told})]
     history = _history(
-        reading(100.0, metrics={"c1": counts(1000)}),
-        reading(101.0, metrics={"c1": counts(puts)}, coordinators=pool),
+        sample(100.0, metrics={"c1": counts(1000)}),
+        sample(101.0, metrics={"c1": counts(puts)}, coordinators=pool),
     )
     assert history.rate(PUTS) == [None, None]
 
@@ -70,9 +70,9 @@ def test_missing_reading_is_not_counted_as_zero() -> None:
     """A down member, or one whose release has no metrics, yields None instead of 0."""
     silent = [coordinator(state="silent", pid=0)]
     history = _history(
-        reading(100.0, metrics={}),
-        reading(101.0, metrics={}),
-        reading(102.0, node("n1", keys=0), node("n2", state="down", pid=0), coordinators=silent),
+        sample(100.0, metrics={}),
+        sample(101.0, metrics={}),
+        sample(102.0, node("n1", keys=0), node("n2", state="down", pid=0), coordinators=silent),
     )
     assert history.rate(PUTS) == [None] * 3
     assert history.gauge("dynamo_keys", member="n2") == [10, 10, None]
@@ -82,8 +82,8 @@ def test_missing_reading_is_not_counted_as_zero() -> None:
 
 def test_hints_are_summed_by_owner_and_member() -> None:
     history = _history(
-        reading(1.0),
-        reading(2.0, node("n1", hints={"n3": 5, "n2": 1}), node("n2", hints={"n3": 2})),
+        sample(1.0),
+        sample(2.0, node("n1", hints={"n3": 5, "n2": 1}), node("n2", hints={"n3": 2})),
     )
     assert history.gauge("dynamo_hints") == [0, 8]
     assert history.gauge("dynamo_hints", owner="n3") == [0, 7]
@@ -98,10 +98,10 @@ def test_quantiles_and_durations_are_computed_from_histograms() -> None:
         return {"c1": {TOOK: [["get", taken.to_row()]]}}
 
     history = _history(
-        reading(10.0, metrics=metrics_of(5.0)),
-        reading(11.0, metrics=metrics_of(5.0, 0.001, 0.001)),
-        reading(12.0, metrics=metrics_of(5.0, 0.001, 0.001)),
-        reading(13.0, metrics=metrics_of(5.0, 0.001, 0.001, 0.2)),
+        sample(10.0, metrics=metrics_of(5.0)),
+        sample(11.0, metrics=metrics_of(5.0, 0.001, 0.001)),
+        sample(12.0, metrics=metrics_of(5.0, 0.001, 0.001)),
+        sample(13.0, metrics=metrics_of(5.0, 0.001, 0.001, 0.2)),
     )
     fast, slow = pytest.approx(0.001, rel=0.4), pytest.approx(0.2, rel=0.4)
     assert history.quantiles(TOOK, 0.99) == [None, fast, None, slow]
@@ -113,8 +113,8 @@ def test_quantiles_and_durations_are_computed_from_histograms() -> None:
 
 
 def test_state_changes_are_recorded_with_time() -> None:
-    def at(second: float, **overrides: Any) -> Reading:
-        return reading(second, node("n1", **overrides), node("n2"))
+    def at(second: float, **overrides: Any) -> Sample:
+        return sample(second, node("n1", **overrides), node("n2"))
 
     history = _history(
         at(1.0),
@@ -123,7 +123,7 @@ def test_state_changes_are_recorded_with_time() -> None:
         at(4.0, state="suspected by 2"),
         at(5.0, state="down", pid=0, incarnation=""),
         at(20.0, pid=7, incarnation="n1#2", recovery={"seconds": 12.5}),
-        reading(21.0, node("n2")),
+        sample(21.0, node("n2")),
     )
     assert [(run.at, run.state) for run in history.runs["n1"]] == [
         (1.0, "up"),
@@ -139,9 +139,9 @@ def test_state_changes_are_recorded_with_time() -> None:
 
 def test_node_that_was_only_unreachable_shows_no_recovery() -> None:
     history = _history(
-        reading(1.0, node("n1", recovery={"seconds": 9.0})),
-        reading(2.0, node("n1", state="down", pid=0, incarnation="")),
-        reading(20.0, node("n1", recovery={"seconds": 9.0})),
+        sample(1.0, node("n1", recovery={"seconds": 9.0})),
+        sample(2.0, node("n1", state="down", pid=0, incarnation="")),
+        sample(20.0, node("n1", recovery={"seconds": 9.0})),
     )
     assert [run.state for run in history.runs["n1"]] == ["up", "down", "up"]
 
@@ -149,7 +149,7 @@ def test_node_that_was_only_unreachable_shows_no_recovery() -> None:
 def test_replica_counts_are_recorded_when_they_change() -> None:
     down = node("n3", state="down", pid=0)
     history = _history(
-        reading(1.0), reading(2.0), reading(3.0, node("n1"), node("n2"), down), reading(4.0)
+        sample(1.0), sample(2.0), sample(3.0, node("n1"), node("n2"), down), sample(4.0)
     )
     assert list(history.copies_up) == [(1.0, {3: 8}), (3.0, {2: 8}), (4.0, {3: 8})]
 
@@ -160,23 +160,23 @@ def test_old_readings_are_dropped_but_current_state_is_kept(
     monkeypatch.setattr("dynamo_ray.monitor.history.BLOCK_SAMPLES", 10)
     history = History(keep_s=60)
     for at in range(1, 151):
-        history.add(reading(float(at), metrics={"c1": {PUTS: [["put", "ok", at]]}}))
+        history.add(sample(float(at), metrics={"c1": {PUTS: [["put", "ok", at]]}}))
     assert 60 <= len(history.times()) <= 71
     assert history.times() == [float(at) for at in range(int(history.began_at), 151)]
     assert set(history.rate(PUTS)) == {1.0}, "the rate must hold across part boundaries"
     assert [run.at for run in history.runs["n1"]] == [1.0]
-    history.add(reading(151.0, node("n1"), node("n2")))
+    history.add(sample(151.0, node("n1"), node("n2")))
     assert history.runs["n3"][-1].state == "left"
-    history.add(reading(300.0, node("n1"), node("n2")))
+    history.add(sample(300.0, node("n1"), node("n2")))
     assert "n3" not in history.runs
 
 
 def test_clock_set_back_clears_history() -> None:
-    history = _history(reading(500.0), reading(501.0), reading(100.0))
+    history = _history(sample(500.0), sample(501.0), sample(100.0))
     assert history.times() == [100.0] and history.began_at == 100.0
 
 
 def test_unknown_metrics_of_later_version_are_ignored() -> None:
     unknown = {"dynamo_news_total": [[1]], PUTS: [["put", "ok", "blue", 3]], TOOK: [["get", 7]]}
-    history = _history(reading(1.0, metrics={"c1": unknown}), reading(2.0, metrics={"c1": unknown}))
+    history = _history(sample(1.0, metrics={"c1": unknown}), sample(2.0, metrics={"c1": unknown}))
     assert history.rate(PUTS) == [None, None]

@@ -27,8 +27,8 @@ class Response(NamedTuple):
     body: bytes
 
 
-def _run(story: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(story, 60))
+def _run(scenario: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(scenario, 60))
 
 
 @asynccontextmanager
@@ -69,7 +69,7 @@ async def _ask(
 
 
 def test_several_requests_are_answered_on_one_connection() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             for path in ("/a", "/b%20c", "http://localhost/d?x=1"):
@@ -81,11 +81,11 @@ def test_several_requests_are_answered_on_one_connection() -> None:
             assert last.headers["connection"] == "close" and await reader.read() == b""
             writer.close()
 
-    _run(story())
+    _run(scenario())
 
 
 def test_post_is_refused_and_head_is_answered() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             response = await _ask(port, "POST /metrics HTTP/1.1", Content_Length="3")
             assert response.status == 405 and response.headers["allow"] == "GET, HEAD"
@@ -93,11 +93,11 @@ def test_post_is_refused_and_head_is_answered() -> None:
             whole, head = await _ask(port), await _ask(port, "HEAD / HTTP/1.1")
             assert head.headers["content-length"] == str(len(whole.body))
 
-    _run(story())
+    _run(scenario())
 
 
 def test_every_response_has_browser_security_headers() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             for response in (await _ask(port), await _ask(port, host="evil.example")):
                 policy = response.headers["content-security-policy"]
@@ -106,12 +106,12 @@ def test_every_response_has_browser_security_headers() -> None:
                 assert response.headers["x-content-type-options"] == "nosniff"
                 assert "access-control-allow-origin" not in response.headers
 
-    _run(story())
+    _run(scenario())
 
 
 @pytest.mark.parametrize("accepts", ["gzip", "br, gzip;q=0.5", "*"])
 def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=accepts)
             assert response.headers["content-encoding"] == "gzip" and len(response.body) < 100
@@ -120,7 +120,7 @@ def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
                 response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=refused)
                 assert "content-encoding" not in response.headers and len(response.body) == 5_001
 
-    _run(story())
+    _run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
     ],
 )
 def test_malformed_request_is_refused_and_closes_connection(text: bytes, status: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(text)
@@ -146,26 +146,26 @@ def test_malformed_request_is_refused_and_closes_connection(text: bytes, status:
             assert response.status == status and response.headers["connection"] == "close"
             writer.close()
 
-    _run(story())
+    _run(scenario())
 
 
 def test_connection_with_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "HEAD_S", 0.05)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HT")
             assert await reader.read() == b""
             writer.close()
 
-    _run(story())
+    _run(scenario())
 
 
 def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
             assert (await _ask(port)).status == 200
@@ -173,7 +173,7 @@ def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyP
             for _, writer in idle:
                 writer.close()
 
-    _run(story())
+    _run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -192,17 +192,17 @@ def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyP
 def test_loopback_server_refuses_foreign_host_names(host: str, status: int) -> None:
     """Foreign Host headers are refused, to prevent DNS rebinding."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             assert (await _ask(port, host=host)).status == status
             response = await _ask(port, host=host, Authorization=f"Bearer {TOKEN}")
             assert response.status == 200, "a valid token overrides the host check"
 
-    _run(story())
+    _run(scenario())
 
 
 def test_non_loopback_server_requires_token() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served(is_local=False) as port:
             response = await _ask(port)
             assert response.status == 401 and b"Bearer" in response.body
@@ -210,11 +210,11 @@ def test_non_loopback_server_requires_token() -> None:
                 assert (await _ask(port, Authorization=wrong)).status == 401
             assert (await _ask(port, Authorization=f"Bearer {TOKEN}")).status == 200
 
-    _run(story())
+    _run(scenario())
 
 
 def test_link_with_token_sets_cookie_and_redirects_locally() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served(is_local=False) as port:
             response = await _ask(port, f"GET //evil.example/a?b=1&token={TOKEN} HTTP/1.1")
             assert (response.status, response.headers["location"]) == (303, "/a?b=1")
@@ -227,16 +227,16 @@ def test_link_with_token_sets_cookie_and_redirects_locally() -> None:
             assert (await _ask(port, Cookie=f"other=1; {cookie}")).status == 200
             assert (await _ask(port, Cookie=f"other={TOKEN}")).status == 401
 
-    _run(story())
+    _run(scenario())
 
 
 def test_empty_token_admits_no_request() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served(is_local=False, token="") as port:
             assert (await _ask(port, "GET /?token= HTTP/1.1")).status == 401
             assert (await _ask(port, Authorization="Bearer ")).status == 401
 
-    _run(story())
+    _run(scenario())
 
 
 def test_page_token_is_derived_from_cluster_token() -> None:
@@ -250,12 +250,12 @@ def test_loopback_addresses_are_recognized() -> None:
 
 
 def test_port_in_use_is_reported() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with _served() as port:
             with pytest.raises(BadRequestError, match=f"port {port} .* in use"):
                 await Server(lambda request: text_reply(200, "")).open("127.0.0.1", port)
 
-    _run(story())
+    _run(scenario())
     away = OSError(errno.EADDRNOTAVAIL, "cannot assign requested address")
     assert "not an address of this machine" in bind_error("10.9.8.7", 80, away)
 
@@ -265,7 +265,7 @@ def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.Mo
     monkeypatch.setattr(http_server, "WRITE_S", 0.05)
     answer = HttpReply(bytes(20_000_000))  # larger than the socket buffers
 
-    async def story() -> None:
+    async def scenario() -> None:
         server = Server(lambda request: answer)
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", await server.open("127.0.0.1", 0)
@@ -279,4 +279,4 @@ def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.Mo
         writer.close()
         await server.close()
 
-    _run(story())
+    _run(scenario())

@@ -20,7 +20,7 @@ from dynamo_ray.monitor.access import Access
 from dynamo_ray.monitor.http_server import Request, Server
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.site import Site
-from tests.monitor.samples import coordinator, counts, node, reading
+from tests.monitor.samples import coordinator, counts, node, sample
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 expect = playwright.expect
@@ -37,10 +37,10 @@ class Served:
     """Serves the live page from a thread, without a cluster. Tests fill in its history."""
 
     def __init__(self) -> None:
-        self.watch = Poller(self._nobody)
+        self.poller = Poller(self._nobody)
         self.asked: list[Request] = []
         self.hangs_up = False
-        self._site = Site(self.watch, Access(True))
+        self._site = Site(self.poller, Access(True))
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
@@ -76,10 +76,10 @@ class Served:
                 these = [NodeStatus(away, "down") if one.name == away else one for one in these]
                 if away == "c1":
                     pool, metrics = [coordinator(state="silent", pid=0)], {}
-            one = reading(now - seconds + 1 + second, *these, owners=owners, coordinators=pool)
+            one = sample(now - seconds + 1 + second, *these, owners=owners, coordinators=pool)
             one = replace(one, metrics=metrics)
             status = replace(one.status, name=name, partitions=partitions)
-            self.watch.history.add(replace(one, status=status))
+            self.poller.history.add(replace(one, status=status))
 
     async def _nobody(self) -> Any:
         raise LookupError("nobody is asked")
@@ -148,7 +148,7 @@ def show(browser: Any, served: Served, request: pytest.FixtureRequest) -> Iterat
 
 def test_page_opened_later_shows_past_events(served: Served, show: Show) -> None:
     served.remember(away="n2")
-    served.watch.notes.append((time.time() - 41, "somebody said kill -9"))
+    served.poller.notes.append((time.time() - 41, "somebody said kill -9"))
     page = show()
     expect(page.locator("#sentence")).to_have_text("n2 is down; reads and writes go on.")
     expect(page.locator("#events li").first).to_contain_text("n2 does not answer any more")
@@ -217,7 +217,7 @@ def test_cluster_name_is_shown_as_plain_text(served: Served, show: Show) -> None
 
 
 def test_page_describes_missing_and_idle_cluster(served: Served, show: Show) -> None:
-    served.watch.problem = "no cluster runs here"
+    served.poller.problem = "no cluster runs here"
     page = show()
     expect(page.locator("#sentence")).to_have_text("Waiting for the cluster: no cluster runs here")
     expect(page.locator("#members")).to_be_hidden()
@@ -254,7 +254,7 @@ def test_page_reports_lost_server_until_it_answers_again(served: Served, show: S
 def test_page_sends_no_requests_after_end_of_demo(served: Served, show: Show) -> None:
     served.remember(away="n2", seconds=300)
     page = show()
-    served.watch.ended = "The demo has ended."
+    served.poller.ended = "The demo has ended."
     expect(page.locator("#lost")).to_have_text("The demo has ended.")
     expect(page.locator("#ranges [aria-pressed=true]")).to_have_text("10 min")
     served.asked.clear()

@@ -19,9 +19,9 @@ from dynamo_ray.monitor.access import token_for
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.http_server import Request
 from dynamo_ray.monitor.polling import Poller
-from dynamo_ray.monitor.samples import Reading
+from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.monitor.site import Service, Site
-from tests.monitor.samples import reading
+from tests.monitor.samples import sample
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
 
@@ -57,12 +57,12 @@ async def _get(served: Service, path: str) -> str:
 
 
 def _up(served: Service) -> dict[str, str]:
-    latest = served.watch.history.latest
+    latest = served.poller.history.latest
     return latest.states if latest else {}
 
 
 def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = Loopback(tmp_path, nodes=3, coordinators=1)
         async with _served(cluster) as served:
             body = await _get(served, "/metrics")
@@ -70,31 +70,31 @@ def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> No
             assert (await _get(served, "/healthz")).startswith("HTTP/1.1 200")
             async with cluster:
                 await until(lambda: "up" in _up(served).values(), 10)
-                assert served.watch.status_text == "cluster 'loopback' answers"
+                assert served.poller.status_text == "cluster 'loopback' answers"
                 text = await _get(served, "/metrics")
                 assert 'dynamo_member_up{cluster="loopback",member="n1",role="node"} 1' in text
                 status = json.loads((await _get(served, "/status.json")).partition("\r\n\r\n")[2])
                 assert status["partitions_by_copies_up"] == {"3": 256}
             await until(lambda: set(_up(served).values()) == {"down"}, 10)
-            assert "no member answers" in served.watch.status_text
+            assert "no member answers" in served.poller.status_text
             assert 'member="n1",role="node"} 0' in await _get(served, "/metrics")
             async with cluster:
                 await until(lambda: set(_up(served).values()) == {"up"}, 20)
-                states = [run.state for run in served.watch.history.runs["n2"]]
+                states = [run.state for run in served.poller.history.runs["n2"]]
                 assert "down" in states and states[-1] == "up"
 
-    run(story(), 100)
+    run(scenario(), 100)
 
 
 def _cluster_seen(served: Service) -> str:
-    latest = served.watch.history.latest
+    latest = served.poller.history.latest
     return latest.status.cluster_id if latest else ""
 
 
 def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
     """The site follows a new cluster with other ports and another token, and resets its history."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         old, new = (Loopback(tmp_path / name, nodes=3, coordinators=1) for name in ("a", "b"))
         async with _served(old, new) as served:
             async with old:
@@ -102,10 +102,10 @@ def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
             async with new:
                 await until(lambda: _cluster_seen(served) == new.config.cluster_id.hex(), 20)
                 await until(lambda: set(_up(served).values()) == {"up"}, 10)
-                assert "down" not in {run.state for run in served.watch.history.runs["n1"]}
+                assert "down" not in {run.state for run in served.poller.history.runs["n1"]}
                 assert served.access.token == token_for(new.token)
 
-    run(story(), 100)
+    run(scenario(), 100)
 
 
 def test_non_loopback_link_has_token_derived_from_cluster_token(
@@ -113,7 +113,7 @@ def test_non_loopback_link_has_token_derived_from_cluster_token(
 ) -> None:
     monkeypatch.setattr(sites, "is_loopback", lambda host: False)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             async with _served(cluster) as served:
                 await until(lambda: served.access.token, 10)
@@ -121,16 +121,16 @@ def test_non_loopback_link_has_token_derived_from_cluster_token(
                 assert served.link == f"{served.address}?token={token_for(cluster.token)}"
                 assert cluster.token not in served.link
 
-    run(story())
+    run(scenario())
 
 
 def test_outdated_metrics_are_not_served() -> None:
     async def opens() -> tuple[Session, str]:
         raise ClusterNotFoundError("it is not there")
 
-    watch = Poller(opens)
-    site = Site(watch, sites.Access(is_local=True))
-    watch.history.add(reading(1000.0))
+    poller = Poller(opens)
+    site = Site(poller, sites.Access(is_local=True))
+    poller.history.add(sample(1000.0))
     assert site(Request("GET", "/metrics")).status == 503
 
 
@@ -151,20 +151,20 @@ def test_watch_continues_after_failed_reading(caplog: pytest.LogCaptureFixture) 
     class Failing:
         looks = 0
 
-        async def poll(self, within_s: float) -> Reading:
+        async def poll(self, within_s: float) -> Sample:
             self.looks += 1
             if self.looks < 3:
                 raise KeyError("what a later release does not say")
-            return reading(1000.0)
+            return sample(1000.0)
 
         def close(self) -> None:
             pass
 
-    async def story() -> None:
-        watch, collector = Poller(opens), cast(Collector, Failing())
+    async def scenario() -> None:
+        poller, collector = Poller(opens), cast(Collector, Failing())
         for _ in range(3):
-            await watch._poll(collector)
-        assert watch.history.latest is not None and not watch.problem
+            await poller._poll(collector)
+        assert poller.history.latest is not None and not poller.problem
 
-    run(story())
+    run(scenario())
     assert len(caplog.records) == 1

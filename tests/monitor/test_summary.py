@@ -15,10 +15,10 @@ from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.events import events_in
 from dynamo_ray.monitor.healing import compared, estimate_of, healing
-from dynamo_ray.monitor.health import verdict
+from dynamo_ray.monitor.health import health_of
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.summary import chart_series, outliers, story_json, story_of
-from tests.monitor.samples import counts, node, reading
+from dynamo_ray.monitor.summary import chart_series, outliers, summary_json, summary_of
+from tests.monitor.samples import counts, node, sample
 
 UP = [node("n1"), node("n2"), node("n3")]
 
@@ -41,7 +41,7 @@ def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> Hist
     history = History()
     for second, these in enumerate(nodes):
         metrics = {"c1": counts(puts * second)}
-        history.add(reading(1000.0 + second, *these, **{"metrics": metrics, **given}))
+        history.add(sample(1000.0 + second, *these, **{"metrics": metrics, **given}))
     return history
 
 
@@ -126,7 +126,7 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
 @pytest.mark.parametrize("situation", SENTENCES)
 def test_summary_sentence_matches_cluster_state(situation: str) -> None:
     nodes, level, sentence = SENTENCES[situation]
-    assert verdict(watched(*[nodes] * 8))[:2] == (level, sentence)
+    assert health_of(watched(*[nodes] * 8))[:2] == (level, sentence)
 
 
 def test_summary_counts_partitions_with_missing_replicas() -> None:
@@ -136,39 +136,39 @@ def test_summary_counts_partitions_with_missing_replicas() -> None:
         ((two,) * 8, "All 8 partitions have 2 of 3 copies up."),
         ((two,) * 3 + (other,) * 5, "Of 8 partitions 3 have 2 of 3 copies up."),
     ):
-        assert expected in verdict(watched(*[nodes] * 8, owners=owners)).more
+        assert expected in health_of(watched(*[nodes] * 8, owners=owners)).more
 
 
 def test_restarted_node_is_reported_as_coming_back_at_first() -> None:
     late = [node("n1"), again("n2", state="suspected by 2"), node("n3")]
     history = watched(UP, *[[node("n1"), down("n2"), node("n3")]] * 5, late)
-    assert verdict(history).sentence == "n2 comes back; reads and writes go on."
-    history.add(reading(1007.0, node("n1"), again("n2"), node("n3")))
+    assert health_of(history).sentence == "n2 comes back; reads and writes go on."
+    history.add(sample(1007.0, node("n1"), again("n2"), node("n3")))
     for second in range(1008, 1013):
-        history.add(reading(float(second), *late))
-    assert verdict(history).sentence == "n2 comes back; reads and writes go on."
-    history.add(reading(1018.0, *late))
-    assert verdict(history).sentence == "n2 is not heard by all others; reads and writes go on."
+        history.add(sample(float(second), *late))
+    assert health_of(history).sentence == "n2 comes back; reads and writes go on."
+    history.add(sample(1018.0, *late))
+    assert health_of(history).sentence == "n2 is not heard by all others; reads and writes go on."
 
 
 def test_missing_coordinator_is_reported_as_outage() -> None:
     history = watched(*[UP] * 3)
-    assert "failed" in verdict(history).more
+    assert "failed" in health_of(history).more
     for second in (1003.0, 1005.0):
-        history.add(reading(second, coordinators=[{"name": "c1", "state": "down"}]))
-    assert verdict(history)[:2] == (
+        history.add(sample(second, coordinators=[{"name": "c1", "state": "down"}]))
+    assert health_of(history)[:2] == (
         "bad",
         "c1 is down; nothing can be read or written without a coordinator.",
     )
-    assert "failed" not in verdict(history).more, "no coordinator counts the failures"
+    assert "failed" not in health_of(history).more, "no coordinator counts the failures"
     assert healing(history)[0][:3] == ("c1 is away", "for 2 s", "until it is started again")
 
 
 def test_stopped_cluster_is_reported_as_away() -> None:
     nodes = [down("n1"), down("n2"), down("n3")]
     history = watched(UP, nodes, coordinators=[{"name": "c1", "state": "down"}])
-    assert verdict(history).level == "away"
-    assert verdict(history).sentence.startswith("No member answers")
+    assert health_of(history).level == "away"
+    assert health_of(history).sentence.startswith("No member answers")
 
 
 def test_summary_reports_share_of_failed_requests() -> None:
@@ -176,9 +176,9 @@ def test_summary_reports_share_of_failed_requests() -> None:
     for second in range(8):
         rows = [["put", "ok", 75 * second], ["get", "failed", 25 * second]]
         metrics = {"c1": {"dynamo_operations_total": rows}}
-        history.add(reading(1000.0 + second, metrics=metrics))
-    assert verdict(history)[:2] == ("bad", "25 % of all requests fail.")
-    assert "700 requests in the last minute, 175 failed." in verdict(history).more
+        history.add(sample(1000.0 + second, metrics=metrics))
+    assert health_of(history)[:2] == ("bad", "25 % of all requests fail.")
+    assert "700 requests in the last minute, 175 failed." in health_of(history).more
 
 
 def test_summary_reports_processor_shortage() -> None:
@@ -189,15 +189,15 @@ def test_summary_reports_processor_shortage() -> None:
             "dynamo_loop_starved_seconds_total": [[0.94 * second]],
         }
         metrics = {"c1": {**counts(5 * second), **loop}, **dict.fromkeys(("n1", "n2", "n3"), loop)}
-        history.add(reading(1000.0 + second, metrics=metrics))
-    assert "Members waited for a processor for 94 % of the last minute" in verdict(history).more
-    story = story_of(history)
-    assert story is not None
-    assert story.members[0].busy == pytest.approx(0.04)
+        history.add(sample(1000.0 + second, metrics=metrics))
+    assert "Members waited for a processor for 94 % of the last minute" in health_of(history).more
+    summary = summary_of(history)
+    assert summary is not None
+    assert summary.members[0].busy == pytest.approx(0.04)
 
 
 def test_idle_cluster_is_reported_as_healthy() -> None:
-    summary = verdict(watched(*[UP] * 8, puts=0))
+    summary = health_of(watched(*[UP] * 8, puts=0))
     assert summary[:2] == ("good", "All is well; nobody reads or writes just now.")
 
 
@@ -207,24 +207,24 @@ def test_requests_of_embedded_coordinator_count_as_use() -> None:
         took.observe(0.002)
         nodes = {"n1": {"dynamo_node_request_seconds": [["fetch", took.to_row()]]}}
         idle = {"dynamo_operations_total": [["get", "ok", 0]]}
-        history.add(reading(1000.0 + second, metrics={"c1": idle, **nodes}))
-    assert verdict(history).sentence == "All is well; reads and writes go on."
+        history.add(sample(1000.0 + second, metrics={"c1": idle, **nodes}))
+    assert health_of(history).sentence == "All is well; reads and writes go on."
 
 
 def test_hints_kept_only_briefly_are_not_reported() -> None:
     """Hints that exist only briefly, because a node was late once, do not count as a problem."""
     late = [node("n1", hints={"n2": 3}), node("n2"), node("n3")]
-    assert verdict(watched(UP, UP, UP, UP, UP, late, late)).level == "good"
+    assert health_of(watched(UP, UP, UP, UP, UP, late, late)).level == "good"
     assert not healing(watched(UP, UP, UP, UP, UP, late, late))
 
 
 def test_briefly_silent_node_is_not_reported() -> None:
     late = [node("n1", state="suspected by 1"), silent("n2"), node("n3")]
     for history in (watched(UP, UP, UP, late, late), watched(UP, UP, UP, late, late, UP)):
-        assert verdict(history)[:2] == ("good", "All is well; reads and writes go on.")
-        assert "Every key has its 3 copies." in verdict(history).more
+        assert health_of(history)[:2] == ("good", "All is well; reads and writes go on.")
+        assert "Every key has its 3 copies." in health_of(history).more
         assert not events_in(history) and not healing(history)
-    assert verdict(watched(UP, UP, UP, *[late] * 4)).level == "bad"
+    assert health_of(watched(UP, UP, UP, *[late] * 4)).level == "bad"
 
 
 def test_killed_node_is_reported_as_down_and_not_as_hanging() -> None:
@@ -232,11 +232,13 @@ def test_killed_node_is_reported_as_down_and_not_as_hanging() -> None:
     dying, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
     for looks, state in (([dying], "up"), ([dying, gone], "down"), ([dying, dying, gone], "down")):
         history = watched(UP, UP, *looks)
-        story = story_of(history)
-        assert story is not None and story.members[1].state == state
-        assert [run[1] for run in story_json(history)["runs"]["n2"]] == ["up", "down"][: len(looks)]
+        summary = summary_of(history)
+        assert summary is not None and summary.members[1].state == state
+        assert [run[1] for run in summary_json(history)["runs"]["n2"]] == ["up", "down"][
+            : len(looks)
+        ]
         events = ["n2 does not answer any more"] if state == "down" else []
-        assert [event.text for event in story.events] == events
+        assert [event.text for event in summary.events] == events
 
 
 # ---- events
@@ -375,7 +377,7 @@ def test_full_disk_shows_space_to_free() -> None:
 
 def test_nearly_full_memory_is_shown_with_the_time_left_and_advice() -> None:
     memory = {"used": 90, "bound": 100, "is_nearly_full": True, "lasts_s": 600}
-    more = verdict(watched([node("n1", memory=memory), node("n2"), node("n3")])).more
+    more = health_of(watched([node("n1", memory=memory), node("n2"), node("n3")])).more
     assert more.startswith("At this growth, the memory lasts 10 min. A full node refuses new data")
 
 
@@ -429,10 +431,10 @@ def test_slow_node_is_marked_but_single_slow_reply_is_not() -> None:
             name: {"dynamo_node_request_seconds": [["fetch", its.to_row()]]}
             for name, its in took.items()
         }
-        history.add(reading(1000.0 + second, metrics=metrics))
-    story = story_of(history)
-    assert story is not None
-    odd = {row.name: [*row.odd] for row in story.members if row.odd}
+        history.add(sample(1000.0 + second, metrics=metrics))
+    summary = summary_of(history)
+    assert summary is not None
+    odd = {row.name: [*row.odd] for row in summary.members if row.odd}
     assert odd == {"n2": ["p99_s"]}
 
 
@@ -445,10 +447,10 @@ def test_maintenance_requests_are_excluded_from_request_rate() -> None:
             took["upkeep"].observe(0.002)
         rows = [[kind, its.to_row()] for kind, its in took.items()]
         counted = {"n1": {"dynamo_node_request_seconds": rows}}
-        history.add(reading(1000.0 + second, metrics=counted))
-    story = story_of(history)
-    assert story is not None
-    assert next(row.rate for row in story.members if row.name == "n1") == pytest.approx(1)
+        history.add(sample(1000.0 + second, metrics=counted))
+    summary = summary_of(history)
+    assert summary is not None
+    assert next(row.rate for row in summary.members if row.name == "n1") == pytest.approx(1)
 
 
 # ---- page data
@@ -456,20 +458,20 @@ def test_maintenance_requests_are_excluded_from_request_rate() -> None:
 
 def test_page_data_is_json_and_later_updates_are_incremental() -> None:
     history = watched(*[UP] * 50)
-    first = json.loads(json.dumps(story_json(history)))
+    first = json.loads(json.dumps(summary_json(history)))
     assert first["owners"] == [[0, 1, 2]] * 8 and first["nodes"] == ["n1", "n2", "n3"]
     assert len(first["seconds"]["at"]) == 50
     assert first["now"]["writes"] == pytest.approx(100) and first["now"]["reads"] == 0
-    history.add(reading(1050.0, metrics={"c1": counts(5000)}))
-    later = story_json(history, first["at"], first["ring"])
+    history.add(sample(1050.0, metrics={"c1": counts(5000)}))
+    later = summary_json(history, first["at"], first["ring"])
     assert later["seconds"]["at"] == [1050.0] and "owners" not in later
-    assert story_json(History()) == {"schema": "dynamo_ray.story/1", "at": None}
+    assert summary_json(History()) == {"schema": "dynamo_ray.story/1", "at": None}
 
 
 def test_uncounted_requests_are_unknown_instead_of_zero() -> None:
     history = watched(*[UP] * 5, metrics={})
-    story = story_of(history)
-    assert story is not None and story.now.reads is None
+    summary = summary_of(history)
+    assert summary is not None and summary.now.reads is None
     assert set(chart_series(history)["reads"]) == {None}
 
 
@@ -477,16 +479,16 @@ def test_pages_of_keys_count_as_reads() -> None:
     history = History()
     for second in range(5):
         metrics = {"c1": {"dynamo_operations_total": [["keys", "ok", 10 * second]]}}
-        history.add(reading(1000.0 + second, *UP, metrics=metrics))
-    now = story_of(history).now
+        history.add(sample(1000.0 + second, *UP, metrics=metrics))
+    now = summary_of(history).now
     assert (now.reads, now.writes) == (10, 0)
 
 
 def test_story_says_what_following_did_and_holds_back():
-    history, last = watched(UP, UP), reading(1002.0, *UP)
+    history, last = watched(UP, UP), sample(1002.0, *UP)
     done = [(5.0, "added node n2"), (1001.5, "added node n3")]
     following = FollowingStatus(300.0, "c1", done, ["n4 is not replaced"])
     history.add(replace(last, status=replace(last.status, following=following)))
-    story = story_of(history)
-    assert story and [event.text for event in story.events] == ["The cluster added node n3"]
-    assert "n4 is not replaced" in story.verdict.more
+    summary = summary_of(history)
+    assert summary and [event.text for event in summary.events] == ["The cluster added node n3"]
+    assert "n4 is not replaced" in summary.health.more

@@ -10,9 +10,9 @@ from cli.monitor.screen import render_screen
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.monitor.exposition import render_metrics
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.summary import RedisLoad, chart_series, story_json, story_of
+from dynamo_ray.monitor.summary import RedisLoad, chart_series, summary_json, summary_of
 from dynamo_ray.redis.admin.status import RedisStatus, redis_status
-from tests.monitor.samples import coordinator, counts, reading, with_redis
+from tests.monitor.samples import coordinator, counts, sample, with_redis
 
 STANDBY = with_redis("c2", is_taken=True)
 
@@ -58,27 +58,27 @@ def history_of(*pool) -> History:
     for at in range(1, 4):
         commands = [["get", 30 * at], ["set", 10 * at]]
         metrics = {"c1": counts(dynamo_redis_commands_total=commands)}
-        history.add(reading(at, coordinators=[*pool], metrics=metrics))
+        history.add(sample(at, coordinators=[*pool], metrics=metrics))
     return history
 
 
 def screen_of(history: History) -> list[str]:
-    lines = render_screen(story_of(history), chart_series(history), history.runs, 120)
+    lines = render_screen(summary_of(history), chart_series(history), history.runs, 120)
     return [" ".join(line.plain.split()) for line in lines]
 
 
 def test_story_and_top_show_urls_connections_and_rate() -> None:
     history = history_of(with_redis(connections=3), STANDBY)
-    assert story_of(history).redis == RedisLoad(6379, ["redis://10.0.0.1:6379"], 3, 40.0)
-    assert story_json(history)["redis"]["rate"] == 40.0
-    assert story_of(history).verdict.level == "good"
+    assert summary_of(history).redis == RedisLoad(6379, ["redis://10.0.0.1:6379"], 3, 40.0)
+    assert summary_json(history)["redis"]["rate"] == 40.0
+    assert summary_of(history).health.level == "good"
     assert "Redis, 3 connections 40/s redis://10.0.0.1:6379" in screen_of(history)
     assert 'dynamo_redis_listeners{cluster="shop"} 1\n' in render_metrics(history.now)
 
 
 def test_closed_port_is_a_warning_and_a_metric() -> None:
     history = history_of(with_redis(is_taken=True))
-    level, sentence, more = story_of(history).verdict
+    level, sentence, more = summary_of(history).health
     assert level == "warn" and sentence.startswith("Redis clients cannot connect;")
     assert "another program uses port 6379" in more
     assert 'dynamo_redis_problems{cluster="shop"} 1\n' in render_metrics(history.now)
@@ -86,6 +86,6 @@ def test_closed_port_is_a_warning_and_a_metric() -> None:
 
 def test_port_that_is_off_is_not_shown() -> None:
     history = History()
-    history.add(reading(1))
-    assert story_json(history)["redis"] is None
+    history.add(sample(1))
+    assert summary_json(history)["redis"] is None
     assert "redis" not in (render_metrics(history.now) + "".join(screen_of(history))).lower()

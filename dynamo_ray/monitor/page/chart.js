@@ -48,25 +48,25 @@ function path(numbers, x, y, under) {
 }
 
 // Return [members to draw, number omitted]. In a large cluster, members that stayed up are omitted.
-function lanes(story, range) {
-  const began = story.at - range, names = Object.keys(story.runs);
-  const known = new Map(story.members.map((member, place) => [member.name, place]));
+function lanes(summary, range) {
+  const began = summary.at - range, names = Object.keys(summary.runs);
+  const known = new Map(summary.members.map((member, place) => [member.name, place]));
   names.sort((a, b) => (known.get(a) ?? 1e9) - (known.get(b) ?? 1e9));
   if (names.length <= MOST_LANES) return [names, 0];
-  const restless = names.filter(name => story.runs[name].some(([at, state], i, all) =>
+  const restless = names.filter(name => summary.runs[name].some(([at, state], i, all) =>
     state !== "up" && (i + 1 === all.length || all[i + 1][0] > began)));
   return [restless.slice(0, MOST_LANES), names.length - Math.min(restless.length, MOST_LANES)];
 }
 
-export function draw(host, story, seconds, wanted, moment) {
+export function draw(host, summary, seconds, wanted, moment) {
   // Shrink the range so that the chart starts at the first sample.
-  const range = Math.min(wanted, Math.max(SHORTEST_S, Math.ceil(story.at - story.began_at)));
+  const range = Math.min(wanted, Math.max(SHORTEST_S, Math.ceil(summary.at - summary.began_at)));
   const width = host.clientWidth, narrow = width < 560;
-  const left = 50, right = 8, inner = Math.max(60, width - left - right), end = story.at;
+  const left = 50, right = 8, inner = Math.max(60, width - left - right), end = summary.at;
   const rateTop = 46, rateHeight = narrow ? 88 : 112;
   const lateTop = rateTop + rateHeight + 30, lateHeight = narrow ? 72 : 88;
   const laneTop = lateTop + lateHeight + 18;
-  const [names, others] = lanes(story, range);
+  const [names, others] = lanes(summary, range);
   const laneEnd = laneTop + (names.length + (others ? 1 : 0)) * LANE, height = laneEnd + 22;
   const time = at => left + (at - end + range) / range * inner;
   const many = Math.floor(Math.min(range, inner / 1.5)), x = i => (left + (i + .5) / many * inner).toFixed(1);
@@ -92,8 +92,8 @@ export function draw(host, story, seconds, wanted, moment) {
     if (place > left + 16 && place < width - 24) out.push(text(place, height - 5, label, "", "middle"));
   }
 
-  if (story.began_at > end - range + 5) {
-    const place = time(story.began_at);
+  if (summary.began_at > end - range + 5) {
+    const place = time(summary.began_at);
     for (const [y, height] of [[rateTop, rateHeight], [lateTop, lateHeight], [laneTop, laneEnd - laneTop]]) {
       out.push(svg("rect", {class: "before", x: left, y, width: place - left, height}));
     }
@@ -127,7 +127,7 @@ export function draw(host, story, seconds, wanted, moment) {
 
   // members' states
   names.forEach((name, i) => {
-    const at = laneTop + i * LANE + LANE / 2, runs = story.runs[name];
+    const at = laneTop + i * LANE + LANE / 2, runs = summary.runs[name];
     out.push(text(left - 6, at + 4, name.length > 6 ? `${name.slice(0, 5)}…` : name, "ink", "end"));
     runs.forEach(([since, state], k) => {
       const until = k + 1 < runs.length ? runs[k + 1][0] : end, from = Math.max(time(since), left);
@@ -142,7 +142,7 @@ export function draw(host, story, seconds, wanted, moment) {
   if (others) out.push(text(left, laneEnd - 4, names.length ? `${others} others were up all the time` : `all ${others} members were up all the time`));
 
   // events: a vertical line for each, with a label if it fits
-  const rows = [0, 0].map(() => -Infinity), lines = story.events.filter(event => event.at >= end - range);
+  const rows = [0, 0].map(() => -Infinity), lines = summary.events.filter(event => event.at >= end - range);
   for (const event of lines) {
     const at = time(event.at), long = event.label.length * 6.8 + 10, start = Math.min(at - 3, width - long);
     out.push(svg("path", {class: `event ${event.level}`, d: `M${at} 30V${laneEnd}`}));
@@ -164,7 +164,7 @@ export function momentAt(host, clientX) {
 }
 
 // Describe the cluster at time `moment` (null for now) in one line of text.
-export function reading(story, seconds, moment) {
+export function reading(summary, seconds, moment) {
   let place = seconds.at.length - 1;
   if (moment !== null) while (place > 0 && seconds.at[place] > moment + .5) place--;
   const said = [], number = name => seconds[name][place] ?? null;
@@ -172,8 +172,8 @@ export function reading(story, seconds, moment) {
   if (number("reads") !== null) said.push(`${brief(number("reads"))} read, ${brief(number("writes"))} written a second`);
   if (number("p99_s") !== null) said.push(`99 % within ${latency(number("p99_s")).join(" ")}`);
   if (number("failed")) said.push(`${brief(Math.ceil(number("failed")))} failed`);
-  const at = moment ?? story.at, away = Object.keys(story.runs).filter(name => !["up", "", "left", "removed"].includes(stateAt(story.runs[name], at)));
+  const at = moment ?? summary.at, away = Object.keys(summary.runs).filter(name => !["up", "", "left", "removed"].includes(stateAt(summary.runs[name], at)));
   if (away.length > 4) said.push(`${away.length} members not up`);
-  else away.forEach(name => said.push(`${name} ${word(stateAt(story.runs[name], at))}`));
+  else away.forEach(name => said.push(`${name} ${word(stateAt(summary.runs[name], at))}`));
   return said.join(", ") || "all members up";
 }

@@ -7,7 +7,7 @@ import {$, brief, clock, count, counted, element, fill, kind, latency, rate, say
 const HOUR_S = 3600, PATIENCE_MS = 5000;
 const SIGNS = {good: "M12 2a10 10 0 1 0 .01 0ZM7 12.5l3.5 3.5 6.5-7.5", heals: "M12 2a10 10 0 1 0 .01 0ZM12 7v10M7 12h10",
   warn: "M12 2.5L22.5 21h-21ZM12 9v6M12 17.2v1.3", bad: "M12 2a10 10 0 1 0 .01 0ZM8 8l8 8M16 8l-8 8", away: "M12 2a10 10 0 1 0 .01 0ZM7 12h10"};
-const view = {story: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, problem: ""};
+const view = {summary: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, problem: ""};
 const moment = () => view.pointed ?? view.pinned;
 
 // ---- fetching
@@ -15,16 +15,16 @@ const moment = () => view.pointed ?? view.pinned;
 let timer = 0, isAsking = false;
 async function ask() {
   clearTimeout(timer);
-  if (isAsking || document.hidden || view.story?.ended) return;
+  if (isAsking || document.hidden || view.summary?.ended) return;
   isAsking = true;
   const since = view.seconds?.at.at(-1) ?? 0;
   try {
-    const reply = await fetch(`story.json?since=${since}&ring=${view.story?.ring ?? ""}`, {cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS)});
+    const reply = await fetch(`story.json?since=${since}&ring=${view.summary?.ring ?? ""}`, {cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS)});
     if (!reply.ok) throw new Error(reply.status);
-    const story = await reply.json();
+    const summary = await reply.json();
     view.lostSince = null;
-    view.problem = story.at ? "" : story.problem;
-    if (story.at) take(story);
+    view.problem = summary.at ? "" : summary.problem;
+    if (summary.at) take(summary);
   } catch (problem) {
     view.lostSince ??= Date.now() / 1000;
     view.refused = ["401", "421"].includes(problem.message);
@@ -34,47 +34,47 @@ async function ask() {
   timer = setTimeout(ask, 1000);
 }
 
-function take(story) {
+function take(summary) {
   const before = view.seconds;
-  if (before && (view.story.cluster_id !== story.cluster_id || story.at < view.story.at)) {
-    view.story = view.seconds = null;  // the cluster changed or time went backwards, so refetch everything
+  if (before && (view.summary.cluster_id !== summary.cluster_id || summary.at < view.summary.at)) {
+    view.summary = view.seconds = null;  // the cluster changed or time went backwards, so refetch everything
     return;
   }
-  if (!before) view.seconds = story.seconds;
+  if (!before) view.seconds = summary.seconds;
   else {
-    const old = before.at.findIndex(at => at > story.at - HOUR_S);
-    for (const name in before) before[name] = [...before[name].slice(Math.max(0, old)), ...story.seconds[name]];
+    const old = before.at.findIndex(at => at > summary.at - HOUR_S);
+    for (const name in before) before[name] = [...before[name].slice(Math.max(0, old)), ...summary.seconds[name]];
   }
-  view.story = story;
-  if (story.ended) choose(ranges.find(range => range.dataset.seconds >= story.at - story.began_at) ?? ranges.at(-1));  // show the whole recording
+  view.summary = summary;
+  if (summary.ended) choose(ranges.find(range => range.dataset.seconds >= summary.at - summary.began_at) ?? ranges.at(-1));  // show the whole recording
 }
 document.addEventListener("visibilitychange", ask);
 
 // ---- rendering
 
 function show() {
-  const {story, lostSince} = view;
-  const lost = story?.ended || (lostSince === null ? view.problem && `Waiting for the cluster: ${view.problem}` : view.refused ? "This address is refused: open the one that was printed, whole."
+  const {summary, lostSince} = view;
+  const lost = summary?.ended || (lostSince === null ? view.problem && `Waiting for the cluster: ${view.problem}` : view.refused ? "This address is refused: open the one that was printed, whole."
     : `No answer since ${clock(lostSince)}: the program that serves this page has ended, or cannot be reached. It is tried again every second.`);
-  if (!story) return say($("sentence"), lost || "Asking the members …");
+  if (!summary) return say($("sentence"), lost || "Asking the members …");
   document.querySelector("main").classList.remove("waiting");
   $("lost").hidden = !lost;
   say($("lost"), lost);
-  document.body.classList.toggle("stale", Boolean(lost) && !story.ended);
-  const {n, r, w, partitions, durability, encrypted} = story.settings;
-  say($("name"), story.name);
+  document.body.classList.toggle("stale", Boolean(lost) && !summary.ended);
+  const {n, r, w, partitions, durability, encrypted} = summary.settings;
+  say($("name"), summary.name);
   say($("shape"), `N=${n} R=${r} W=${w} · ${count(partitions)} partitions · ${durability}${encrypted ? " · encrypted" : ""}`);
-  say($("clock"), clock(story.at));
-  $("verdict").dataset.level = story.verdict.level;
-  $("sign").setAttribute("d", SIGNS[story.verdict.level]);
-  say($("sentence"), story.verdict.sentence);
-  say($("more"), story.verdict.more);
-  document.title = `${{good: "", heals: "", away: "✕ "}[story.verdict.level] ?? "▲ "}${story.name}: ${story.verdict.sentence}`;
-  tiles(story);
-  redis(story);
+  say($("clock"), clock(summary.at));
+  $("verdict").dataset.level = summary.verdict.level;
+  $("sign").setAttribute("d", SIGNS[summary.verdict.level]);
+  say($("sentence"), summary.verdict.sentence);
+  say($("more"), summary.verdict.more);
+  document.title = `${{good: "", heals: "", away: "✕ "}[summary.verdict.level] ?? "▲ "}${summary.name}: ${summary.verdict.sentence}`;
+  tiles(summary);
+  redis(summary);
   timeline();
-  members(story);
-  heals(story);
+  members(summary);
+  heals(summary);
 }
 
 function tiles({now, members, verdict, at, began_at}) {
@@ -108,15 +108,15 @@ function redis({redis}) {
 }
 
 function timeline() {
-  const {story, seconds, range} = view, at = moment();
-  if (!story) return;
-  chart.draw($("chart"), story, seconds, range, at);
-  const said = chart.reading(story, seconds, at), when = at === null ? "Now" : clock(at);
+  const {summary, seconds, range} = view, at = moment();
+  if (!summary) return;
+  chart.draw($("chart"), summary, seconds, range, at);
+  const said = chart.reading(summary, seconds, at), when = at === null ? "Now" : clock(at);
   $("reading").replaceChildren(element("b", {}, when), ` ${said}`);
   $("now").hidden = view.pinned === null;
-  const slider = {valuemin: -range, valuemax: 0, valuenow: at === null ? 0 : Math.round(at - story.at), valuetext: `${when}: ${said}`};
+  const slider = {valuemin: -range, valuemax: 0, valuenow: at === null ? 0 : Math.round(at - summary.at), valuetext: `${when}: ${said}`};
   for (const name in slider) $("chart").setAttribute(`aria-${name}`, slider[name]);
-  const events = story.events.filter(event => event.at >= story.at - range).reverse();
+  const events = summary.events.filter(event => event.at >= summary.at - range).reverse();
   const make = () => element("li", {}, element("button", {}, element("time"), element("span")));
   fill($("events"), events.length ? events : [null], make, (row, event) => {
     const button = row.firstChild;
@@ -126,7 +126,7 @@ function timeline() {
     say(button.children[1], event ? event.text : "Nothing: no member came, went or failed.");
     button.onclick = () => { view.pinned = Math.round(event.at); timeline(); };
   });
-  ring.draw(story, at);
+  ring.draw(summary, at);
 }
 
 const ODD = {p99_s: "answers late", fsync_s: "has a slow disk", busy: "has much more to do"};
@@ -186,17 +186,17 @@ function heals({healing, compared, verdict}) {
 // ---- mouse and keyboard
 
 const field = $("chart");
-field.onpointermove = event => { if (view.story && event.pointerType === "mouse") { view.pointed = chart.momentAt(field, event.clientX); timeline(); } };
+field.onpointermove = event => { if (view.summary && event.pointerType === "mouse") { view.pointed = chart.momentAt(field, event.clientX); timeline(); } };
 field.onpointerleave = () => { view.pointed = null; timeline(); };
-field.onclick = event => { if (view.story) { view.pinned = chart.momentAt(field, event.clientX); timeline(); } };
+field.onclick = event => { if (view.summary) { view.pinned = chart.momentAt(field, event.clientX); timeline(); } };
 field.onkeydown = event => {
-  const step = {ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1, PageDown: -10, PageUp: 10}[event.key], {story, range} = view;
-  if (!story) return;
+  const step = {ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1, PageDown: -10, PageUp: 10}[event.key], {summary, range} = view;
+  if (!summary) return;
   if (event.key === "Escape" || event.key === "End") view.pinned = null;
-  else if (event.key === "Home") view.pinned = Math.round(story.at - range);
+  else if (event.key === "Home") view.pinned = Math.round(summary.at - range);
   else if (step) {
-    const at = Math.max(story.at - range, (view.pinned ?? Math.round(story.at)) + step * range / 120);
-    view.pinned = at > story.at ? null : at;
+    const at = Math.max(summary.at - range, (view.pinned ?? Math.round(summary.at)) + step * range / 120);
+    view.pinned = at > summary.at ? null : at;
   } else return;
   event.preventDefault();
   timeline();

@@ -7,10 +7,10 @@ const ring = {owners: [], nodes: [], states: [], partition: null, node: null, he
 const canvas = $("ring").querySelector("canvas");
 
 // Draw the current owners, coloured by their states at time `moment` (null for now).
-export function draw(story, moment) {
-  if (story.owners && ring.drawn !== story.ring) Object.assign(ring, {drawn: story.ring, owners: story.owners, nodes: story.nodes, partition: null});
-  ring.settings = story.settings;
-  ring.states = ring.nodes.map(name => stateAt(story.runs[name], moment ?? story.at) || "up");
+export function draw(summary, moment) {
+  if (summary.owners && ring.drawn !== summary.ring) Object.assign(ring, {drawn: summary.ring, owners: summary.owners, nodes: summary.nodes, partition: null});
+  ring.settings = summary.settings;
+  ring.states = ring.nodes.map(name => stateAt(summary.runs[name], moment ?? summary.at) || "up");
   fill($("nodes"), ring.nodes, make, (button, name, place) => {
     if (button.lastChild.data !== name || button.dataset.state !== ring.states[place]) {
       button.replaceChildren(sign(ring.states[place]), name);

@@ -25,16 +25,16 @@ def redis_url(
     Raises BadRequestError if the Redis port is off, UnavailableError if no coordinator listens on
     it, and the errors of `connect`.
     """
-    way = connect_args(name, address, token, None, "server", "wire", {})
-    known, password = status_and_token(way)
+    arguments = connect_args(name, address, token, None, "server", "wire", {})
+    known, password = status_and_token(arguments)
     return known.redis.url_with(password)
 
 
-def status_and_token(way: ConnectArguments) -> tuple[Status, str]:
-    """Return the status and the client token of the cluster that `way` leads to."""
+def status_and_token(arguments: ConnectArguments) -> tuple[Status, str]:
+    """Return the status and the client token of the cluster that `arguments` leads to."""
 
     async def query() -> tuple[Status, str]:
-        client, token = await open_with_token(way)
+        client, token = await open_with_token(arguments)
         try:
             return await status(client.session, credentials_of(token)), token
         finally:

@@ -21,9 +21,9 @@ import pytest
 from cli.monitor.screen import SHOWN_S, render_screen
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.summary import chart_series, story_of
+from dynamo_ray.monitor.summary import chart_series, summary_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
-from tests.monitor.samples import counts, node, reading
+from tests.monitor.samples import counts, node, sample
 from tests.support.loopback import Threaded
 
 
@@ -35,15 +35,15 @@ def history_of(nodes: int, killed: str = "n2") -> History:
         if second >= 30:
             these = [NodeStatus(killed, "down") if n.name == killed else n for n in these]
         metrics = {"c1": counts(50 * second)}
-        history.add(reading(1000.0 + second, *these, metrics=metrics))
+        history.add(sample(1000.0 + second, *these, metrics=metrics))
     return history
 
 
 def lines_of(history: History, width: int, height: float, ascii_only: bool = False) -> list[str]:
-    story = story_of(history)
-    assert story is not None
-    columns = chart_series(history, story.at - SHOWN_S)
-    shown = render_screen(story, columns, history.runs, width, height, ascii_only)
+    summary = summary_of(history)
+    assert summary is not None
+    columns = chart_series(history, summary.at - SHOWN_S)
+    shown = render_screen(summary, columns, history.runs, width, height, ascii_only)
     return [line.plain for line in shown]
 
 
@@ -60,7 +60,7 @@ def test_top_fits_terminal_and_reports_down_node(nodes: int, width: int, height:
 def test_top_marks_an_estimated_number_of_keys() -> None:
     history = History()
     nodes = node("n1", live_keys=7000, live_keys_estimated=True), node("n2", live_keys=8000)
-    history.add(reading(1000.0, *nodes))
+    history.add(sample(1000.0, *nodes))
     shown = " ".join(lines_of(history, 120, 40))
     assert " ~7,000" in shown and " 8,000" in shown
 
@@ -86,7 +86,7 @@ def test_top_lists_events_with_time() -> None:
 def test_top_draws_only_observed_time_span() -> None:
     history = History()
     for second in range(31):
-        history.add(reading(1000.0 + second, metrics={"c1": counts(50 * second)}))
+        history.add(sample(1000.0 + second, metrics={"c1": counts(50 * second)}))
     shown = lines_of(history, 120, 24)
     [requests] = [line for line in shown if line.startswith("requests")]
     assert requests.endswith("█" * 30) and "30 s ago" in "".join(shown)

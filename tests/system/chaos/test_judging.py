@@ -29,14 +29,14 @@ async def recorded(folder: Path) -> History:
         client, recorder = await cluster.connect(), Recorder("test")
         working = recorder.run(client, "client", own=2, strict=2, shared=2)
 
-        async def story() -> None:
+        async def scenario() -> None:
             await until(lambda: len(recorder.history.writes) > DONE // 2, 20)
             await cluster.kill_node("n2")
             await until(lambda: len(recorder.history.writes) > DONE, 20)
             await cluster.start_node("n2", first_start=False)
             recorder.going = False
 
-        await asyncio.gather(working, story())
+        await asyncio.gather(working, scenario())
         keys = {write.key for write in recorder.history.writes}
         await until(lambda: not cluster.hints() and not cluster.differing(keys), 20)
         for key in keys:

@@ -90,7 +90,7 @@ def opened_by_the_first_release(folder: Path, place: Path) -> str:
 def test_data_directory_keeps_the_old_format_until_all_nodes_upgrade(tmp_path: Path) -> None:
     folder = tmp_path / "data"
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = old_cluster(folder)
         try:
             for name in ("n1", "n2"):
@@ -112,13 +112,13 @@ def test_data_directory_keeps_the_old_format_until_all_nodes_upgrade(tmp_path: P
         )
         assert any(DELTAS in written(folder, name)[1] for name in ("n1", "n2", "n3"))
 
-    run(story())
+    run(scenario())
 
 
 def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> None:
     folder = tmp_path / "data"
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = old_cluster(folder)
         for again in (False, True):
             for name in ("n1", "n2", "n3")[: 1 if again else 3]:
@@ -128,14 +128,14 @@ def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> 
                 await until(lambda: not list(folder.glob(f"*/{EARLIER}")), 10)
             await cluster.stop_all()
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path) -> None:
     """Exact keys stay off while one node is down, because it may return with an old release."""
     folder = tmp_path / "data"
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = old_cluster(folder)
         try:
             for name in ("n1", "n2"):
@@ -153,14 +153,14 @@ def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path
         finally:
             await cluster.stop_all()
 
-    run(story())
+    run(scenario())
 
 
 def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) -> None:
     """A node with a new disk must not block an upgrade by waiting for votes from old nodes."""
     folder = tmp_path / "data"
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = old_cluster(folder)
         shutil.rmtree(folder / "n2")
         try:
@@ -179,7 +179,7 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
         assert written(folder, "n1")[0] == 2
         assert written(folder, "n2")[0] == 1, "release 0.3 must be able to open it"
 
-    run(story())
+    run(scenario())
 
 
 def test_slot_is_not_transferred_before_the_receiver_can_vote(
@@ -194,7 +194,7 @@ def test_slot_is_not_transferred_before_the_receiver_can_vote(
             asked[message.partition] += 1
         return answer(node, to, message, *more)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=8)) as cluster:
             with monkeypatch.context() as patch:
                 patch.setattr(Levels, "all_support", lambda *_: False)  # as if one node were old
@@ -214,7 +214,7 @@ def test_slot_is_not_transferred_before_the_receiver_can_vote(
                 await client.exact.put(f"key {number}", b"1")
             assert all(one.node.replica.owned for one in joined)
 
-    run(story())
+    run(scenario())
 
 
 def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_exact_keys_work_once_the_last_node_supports_them(
         full = status(server)
         return {name: one for name, one in full.items() if name not in ("lane", "exact")}
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = Loopback(tmp_path, nodes=3)
         with monkeypatch.context() as patch:
             patch.setattr(nodes, "FIRST_REVISION", 0)
@@ -260,4 +260,4 @@ def test_exact_keys_work_once_the_last_node_supports_them(
         finally:
             await cluster.stop_all()
 
-    run(story())
+    run(scenario())

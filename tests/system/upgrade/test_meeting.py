@@ -114,7 +114,7 @@ def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_
     """The new node receives its partitions, including any registers of exact keys."""
     secret, keys = os.urandom(32), {f"key {number}": b"%d" % number for number in range(40)}
 
-    async def story(address: str, token: str) -> None:
+    async def scenario(address: str, token: str) -> None:
         async with await dynamo_ray.connect_async(address=address, token=token) as client:
             spaces = [client] if version < "0.3" else [client, client.exact]
             for space in spaces:
@@ -130,7 +130,7 @@ def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_
 
     old = sources(COMMITS[version], tmp_path / "old")
     with running(old, "serving.py", str(tmp_path / "data"), secret.hex()) as server:
-        run(story(*server.stdout.readline().split()))
+        run(scenario(*server.stdout.readline().split()))
 
 
 def test_upgrading_page_has_a_row_for_each_release() -> None:
