@@ -9,7 +9,7 @@ from os.path import abspath, dirname
 
 __path__ = [dirname(dirname(dirname(abspath(__file__)))) + "/cli"]
 
-from ....editable.dynamo_ray_cli.interrupts import silent_interrupt
+from dynamo_ray_cli.interrupts import silent_interrupt
 
 with silent_interrupt():
     import dynamo_ray  # noqa: F401 (keeps the old paths of modules importable)
