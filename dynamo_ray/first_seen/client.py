@@ -17,11 +17,11 @@ from dynamo_ray.client.bounds import check_length, read_into, text_bytes
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.channels import Channel
-from dynamo_ray.client.transport.failover import ask_channel
+from dynamo_ray.client.transport.failover import ask_preferred
 from dynamo_ray.client.transport.reply_errors import error_of_key
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.messages.encoding import unknown_kind
-from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
+from dynamo_ray.core.client.exact import failures_of
+from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Refused
 from dynamo_ray.errors import (
     BadRequestError,
     OperationTimeoutError,
@@ -239,12 +239,13 @@ class SeenSet:
         return b"".join(flags)
 
     async def _add_keys(self, request: AddKeys, left_s: float | None, usual_s: float) -> bytes:
-        ends_at = runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
+        session, ends_at = self._session, runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
         problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
-            channel = await self._coordinator(request.log, too_old)
-            reply = channel and await ask_channel(
-                self._session, channel, request, time_s if left_s else min(time_s, usual_s)
+            # All clients ask the same coordinator, so that only one caches the log.
+            time_s = time_s if left_s else min(time_s, usual_s)
+            reply, may_have_run = await ask_preferred(
+                session, request.log, request, time_s, too_old
             )
             if isinstance(reply, KeysAdded):
                 if reply.flags is not None:
@@ -254,34 +255,15 @@ class SeenSet:
                 if left_s is None:
                     ends_at = runtime.monotonic() + TIME_OUTS * usual_s
                 continue
-            if channel is not None and isinstance(reply, Refused):
+            if isinstance(reply, Refused):
                 problem = reply.text or NO_MAJORITY
-                self._on_refused(channel, reply, too_old)
-            self._may_have_added |= channel not in (None, *too_old)
+                if not may_have_run and len(too_old) >= len(session.channels.all_names()):
+                    raise BadRequestError(TOO_OLD)
+                if may_have_run and reply.code in {*ALWAYS_REFUSED, Code.NO_MEMORY}:
+                    raise error_of_key(failures_of(reply, 1)[0], True, session.settings.limits)
+            self._may_have_added |= may_have_run
             await asyncio.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
-
-    def _on_refused(self, channel: Channel, refusal: Refused, too_old: list[Channel]) -> None:
-        if refusal.text == unknown_kind(AddKeys.KIND):
-            too_old.append(channel)
-            if len(too_old) >= len(self._session.channels.all_names()):
-                raise BadRequestError(TOO_OLD)
-        elif refusal.code in ALWAYS_REFUSED or refusal.code == Code.NO_MEMORY:
-            failure = Failure(0, refusal.code, 0, 0, refusal.text)
-            raise error_of_key(failure, True, self._session.settings.limits)
-        elif refusal.code in (Code.NOT_READY, Code.UNAVAILABLE):  # leaving, or cut off from nodes
-            self._session.mark_failed(channel)
-
-    async def _coordinator(self, log: bytes, excluded: list[Channel]) -> Channel | None:
-        """Return the coordinator that clients prefer for this log, so that only one caches it."""
-        channels = self._session.channels
-        self._session.ordered()  # lets coordinators that have recovered count as healthy again
-
-        def rank(name: str) -> tuple[bool, bool, bytes]:
-            return *channels.faults_of(name), blake2b(log + name.encode(), digest_size=8).digest()
-
-        names = [one for one in channels.all_names() if channels.named().get(one) not in excluded]
-        return await channels.reach(min(names, key=rank)) if names else None
 
 
 def _is_damage(error: Exception) -> bool:

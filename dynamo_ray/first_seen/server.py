@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
-from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
+from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request
+from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
-from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.first_seen.logic.cache import LogCache
 from dynamo_ray.first_seen.logic.checksummed_log import (
@@ -37,7 +39,7 @@ class FirstSeenRequests:
         self.cache = LogCache(settings.limits.value_bytes)
         self._ask = ask
         self._times = settings.times
-        self._ids = IdGenerator(runtime.random_bytes(CLIENT_BYTES))
+        self._client = ExactClient(runtime.random_bytes(CLIENT_BYTES), reports_ended=False)
         self._busy: dict[ChecksummedLog, None] = {}  # an ordered set
         self._is_scheduled = False
         self._evict_at = 0.0
@@ -88,55 +90,49 @@ class FirstSeenRequests:
                     log, keys, lambda got: log.on_checksum_read(got.values[0], got.versions[0])
                 )
             elif isinstance(effect, Append):
-                row = segment_key(log.prefix, effect.number), effect.segment, 0
-                self._put(log, row, lambda new: log.on_appended(new is not None), log.on_failed)
+                put = ExactWrite(
+                    segment_key(log.prefix, effect.number), effect.segment, Kind.PUT, 0
+                )
+                self._put(log, put, lambda new: log.on_appended(new is not None), log.on_failed)
             elif isinstance(effect, WriteChecksum):
-                row = log.prefix + CHECKSUM, effect.record, effect.version
-                self._put(log, row, log.on_checksum_written, log.on_checksum_failed)
+                put = ExactWrite(log.prefix + CHECKSUM, effect.record, Kind.PUT, effect.version)
+                self._put(log, put, log.on_checksum_written, log.on_checksum_failed)
             else:
                 effect.to(effect.message)
 
     def _get(self, log: ChecksummedLog, keys: list[bytes], on_done: Event[ExactDone]) -> None:
-        def on_reply(reply: ExactDone | Refused) -> None:
-            if isinstance(reply, ExactDone) and not reply.failures:
-                self._after_event(log, on_done(reply))
-            else:
-                self._after_event(log, log.on_failed(_refusal(reply)))
-
-        count = len(keys)
-        nothing, zeros = [None] * count, [0] * count
-        gets = ClientExact(keys, [int(Kind.GET)] * count, nothing, nothing, zeros, [b""] * count)
-        self._ask(gets, self._deadline(), on_reply)
+        self._send(read_request(keys), partial(self._on_reply, log, on_done, log.on_failed))
 
     def _put(
         self,
         log: ChecksummedLog,
-        row: tuple[bytes, bytes, int],
+        put: ExactWrite,
         on_done: Event[int | None],
         on_failed: Event[Refused],
     ) -> None:
-        """Put a key, value and expected version. `on_done` gets the new version, or else None."""
+        """Make a conditional put. `on_done` gets the new version, or None if it was refused."""
+        request = self._client.start([put], runtime.wall_ms())
 
         def on_reply(reply: ExactDone | Refused) -> None:
-            self._ids.end(ids)
-            if isinstance(reply, ExactDone):
-                is_refused = any(failure.code == Code.EXPIRED for failure in reply.failures)
-                self._ids.learn(reply.clock, runtime.wall_ms(), is_refused)
-            if isinstance(reply, ExactDone) and not reply.failures:
-                version = reply.versions[0] if reply.ends[0] == End.DONE else None
-                self._after_event(log, on_done(version))
-            else:
-                self._after_event(log, on_failed(_refusal(reply)))
+            self._client.finish(request.ids, reply, runtime.wall_ms())
+            self._on_reply(log, lambda done: on_done(_new_version(done)), on_failed, reply)
 
-        (key, value, expected), ids = row, self._ids.begin(runtime.wall_ms(), 1)
-        put = ClientExact([key], [int(Kind.PUT)], [value], [expected], [0], ids)
-        self._ask(put, self._deadline(), on_reply)
+        self._send(request, on_reply)
 
-    def _deadline(self) -> float:
-        return runtime.monotonic() + self._times.timeout_s
+    def _send(self, request: ClientExact, on_reply: Answer) -> None:
+        self._ask(request, runtime.monotonic() + self._times.timeout_s, on_reply)
+
+    def _on_reply(
+        self,
+        log: ChecksummedLog,
+        on_done: Event[ExactDone],
+        on_failed: Event[Refused],
+        reply: ExactDone | Refused,
+    ) -> None:
+        if isinstance(reply, ExactDone) and reply.failures:
+            reply = Refused(reply.failures[0].code, reply.failures[0].text)
+        self._after_event(log, on_failed(reply) if isinstance(reply, Refused) else on_done(reply))
 
 
-def _refusal(reply: ExactDone | Refused) -> Refused:
-    if isinstance(reply, Refused):
-        return reply
-    return Refused(reply.failures[0].code, reply.failures[0].text)
+def _new_version(reply: ExactDone) -> int | None:
+    return reply.versions[0] if reply.ends[0] == End.DONE else None

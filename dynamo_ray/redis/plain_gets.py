@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.client.exact import MAX_KEYS, read_request
+from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.store import Ask
 
 MAX_INPUT_BYTES = 4096
 MAX_GETS = 64  # of one connection at a time
-MAX_KEYS = 192  # a request is sent once it has this many
 TIMEOUT_SHARE = 0.25  # the usual way gets the rest of the time
 LINES = 5  # of one GET
 _STARTS = b"*2\r\n$3\r\nGET\r\n", b"*2\r\n$3\r\nget\r\n"
@@ -54,16 +54,15 @@ class PlainGets:
             self._loop.call_soon(self._send)
         self._keys += keys
         self._callers.append((on_values, len(self._keys)))
-        if len(self._keys) >= MAX_KEYS:
+        if len(self._keys) > MAX_KEYS - MAX_GETS:  # the next connection's keys might not fit
             self._send()
 
     def _send(self) -> None:
-        keys, callers, count = self._keys, self._callers, len(self._keys)
+        keys, callers = self._keys, self._callers
         if not keys:
             return
         self._keys, self._callers = [], []
-        zeros, nothing = [0] * count, [None] * count
-        message = ClientExact(keys, zeros, nothing, nothing, zeros, [b""] * count)
+        message = read_request(keys)
         self._ask(message, runtime.monotonic() + self._timeout_s, partial(self._on_reply, callers))
 
     def _on_reply(self, callers: list[tuple[OnValues, int]], reply: Any) -> None:

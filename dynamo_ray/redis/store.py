@@ -11,15 +11,16 @@ from itertools import chain, islice
 from typing import Any
 
 from dynamo_ray.core.add_ons.keys import SETS_PREFIX
+from dynamo_ray.core.client.exact import Batch, may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.logic.batch_queues import Request
+from dynamo_ray.redis.logic.batch_queues import Row
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
-from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text, is_retried
+from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text
 from dynamo_ray.redis.logic.jobs import ClusterError, InternalError, Job, Step, Words
 from dynamo_ray.redis.logic.own_keys import is_own, may_be_own
 from dynamo_ray.redis.logic.scheduler import Scheduler
@@ -136,11 +137,11 @@ class Store:
             if isinstance(reply, RangeDone):
                 if not reply.incomplete:
                     return reply
-                error, may_retry = NO_MAJORITY, True
+                error, is_temporary = NO_MAJORITY, True
             else:
                 failure = Failure(0, reply.code, 0, 0, reply.text)
-                error, may_retry = error_text(failure, False), is_retried(failure, False)
-            if not may_retry or runtime.monotonic() >= retry_until:
+                error, is_temporary = error_text(failure, False), may_retry(failure.code, False)
+            if not is_temporary or runtime.monotonic() >= retry_until:
                 raise CommandError(error)
             await asyncio.sleep(PAGE_PAUSE_S)
 
@@ -184,7 +185,7 @@ class Store:
         if not self._is_scheduled:
             self._advance()
 
-    def _on_reply(self, request: Request, reply: Any) -> None:
+    def _on_reply(self, request: Batch[Row], reply: Any) -> None:
         self._scheduler.on_reply(request, reply, runtime.monotonic(), runtime.wall_ms())
         if not self._is_scheduled:
             self._schedule()

@@ -22,6 +22,7 @@ from dynamo_ray import (
 )
 from dynamo_ray.client import bounds
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport import failover
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.exact import End, ExactDone
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
@@ -113,7 +114,7 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, mon
 
     async def scenario(cluster, exact):
         with monkeypatch.context() as patch:
-            patch.setattr(first_seen, "ask_channel", lose_the_reply)
+            patch.setattr(failover, "ask_channel", lose_the_reply)
             with pytest.raises(TimeoutError) as caught:
                 async with asyncio.timeout(0.5 if how == "is cancelled" else 1.5):
                     await exact.first_seen(["a", "b"], timeout_s=1)
@@ -124,7 +125,7 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, mon
         assert await exact.first_seen(["a", "b"]) == [True, True]
         assert await exact.first_seen(["a", "b"]) == [False, False]
 
-    ask_channel = first_seen.ask_channel
+    ask_channel = failover.ask_channel
     on_cluster(tmp_path, scenario)
 
 
@@ -133,12 +134,12 @@ def test_loss_of_a_majority_around_a_claim_is_an_unknown_outcome(tmp_path, monke
     async def scenario(cluster, exact):
         async def kill_two_nodes(*arguments):
             monkeypatch.undo()
-            reply = await first_seen.ask_channel(*arguments) if when == "after" else None
+            reply = await failover.ask_channel(*arguments) if when == "after" else None
             for name in ("n1", "n2"):
                 await cluster.kill_node(name)
             return reply
 
-        monkeypatch.setattr(first_seen, "ask_channel", kill_two_nodes)
+        monkeypatch.setattr(failover, "ask_channel", kill_two_nodes)
         with pytest.raises(OperationTimeoutError, match="keys may have been claimed") as caught:
             await exact.first_seen(["a"])
         assert "coordinator" not in str(caught.value) and "nothing" not in str(caught.value)
@@ -154,14 +155,14 @@ def test_full_cluster_in_the_middle_of_a_call_is_not_retryable(tmp_path, monkeyp
             return Refused(Code.NO_MEMORY)
 
         async def once(*arguments):
-            monkeypatch.setattr(first_seen, "ask_channel", refuse)
+            monkeypatch.setattr(failover, "ask_channel", refuse)
             return await ask_channel(*arguments)
 
-        monkeypatch.setattr(first_seen, "ask_channel", once)
+        monkeypatch.setattr(failover, "ask_channel", once)
         with pytest.raises(ClusterFullError, match=r"full; delete keys.*may have been claimed"):
             await exact.first_seen(range(100))
 
-    ask_channel = first_seen.ask_channel
+    ask_channel = failover.ask_channel
     on_cluster(tmp_path, scenario, value_bytes=1000)
 
 
@@ -251,10 +252,10 @@ def test_call_that_overlaps_forgetting_records_its_keys_in_the_new_set(tmp_path,
         async def forget_first(*arguments):
             monkeypatch.undo()
             await exact.forget_seen()
-            return await first_seen.ask_channel(*arguments)
+            return await failover.ask_channel(*arguments)
 
         await exact.first_seen(["a"])
-        monkeypatch.setattr(first_seen, "ask_channel", forget_first)
+        monkeypatch.setattr(failover, "ask_channel", forget_first)
         assert await exact.first_seen(["a", "b"]) == [True, True]
         assert await exact.first_seen(["a", "b"]) == [False, False]
         assert len(await stored_keys(exact)) == 4, "the id, two segments and the seal"

@@ -140,7 +140,7 @@ def test_client_with_a_fast_clock_affects_only_the_keys_that_it_writes(tmp_path)
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
-            client._shared.exact_writes._clock._ahead_ms = 3_600_000
+            client._shared.exact_writes.client._usual._ahead_ms = 3_600_000
             for _ in range(2):
                 await client.exact.add("shared")
             assert await redis("INCR shared") == 3

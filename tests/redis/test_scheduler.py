@@ -12,7 +12,7 @@ from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.commands.transactions import _run_if_unchanged
-from dynamo_ray.redis.logic import batch_queues
+from dynamo_ray.redis.logic.batch_queues import READ_BATCHES, WRITE_BATCHES
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.jobs import Job, Step
 from dynamo_ray.redis.logic.scheduler import Scheduler
@@ -208,12 +208,12 @@ def test_shortcut_that_an_owner_refuses_despite_a_value_falls_back_to_a_read():
 
 def test_slow_requests_hold_up_other_keys_only_briefly():
     driver = Driver()
-    for n in range(batch_queues.MAX_FRESH):
+    for n in range(WRITE_BATCHES.max_fresh):
         driver.add(f"SET hung{n} 1")
         assert len(driver.asks()) == 1
     driver.add("SET a 1")
-    assert driver.asks() == [] and driver.scheduler.wakes_at() == batch_queues.FRESH_S
-    assert len(driver.asks(batch_queues.FRESH_S)) == 1
+    assert driver.asks() == [] and driver.scheduler.wakes_at() == WRITE_BATCHES.fresh_s
+    assert len(driver.asks(WRITE_BATCHES.fresh_s)) == 1
 
 
 @pytest.mark.parametrize("before, after, waits", [(1, 1, False), (20, 20, False), (20, 1, True)])
@@ -261,4 +261,4 @@ def test_reads_are_split_after_a_reply_was_too_long():
         driver.add(f"GET k{n}")
     driver.fail(*driver.asks(), Code.TOO_LONG)
     sizes = [len(ask.message.keys) for ask in driver.asks(0.01)]
-    assert sizes and max(sizes) * MIB <= batch_queues.MAX_REPLY_BYTES
+    assert sizes and max(sizes) * MIB <= READ_BATCHES.max_reply_bytes

@@ -10,16 +10,22 @@ from dynamo_ray.client.transport.batching import BatchOptions, Columns
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.operations import GetOperations, OperationKind
 from dynamo_ray.client.transport.reply_errors import MAYBE_APPLIED, error_of_key, error_of_request
-from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
+from dynamo_ray.core.client.exact import (
+    MAX_KEYS,
+    OUTCOME_UNKNOWN,
+    ExactClient,
+    is_id_refused,
+    read_request,
+)
+from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.client.window import KEY_WEIGHT
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
-from dynamo_ray.core.messages.messages import Code, Failure, Refused
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.errors import DynamoError, OperationTimeoutError
 from dynamo_ray.process import runtime
 
 # One exact key costs the nodes as much as this many ordinary keys, so requests have fewer keys.
 EXACT_KEY_COST = 8
-KEYS_PER_REQUEST = 250
 
 
 class ExactResult(NamedTuple):
@@ -38,10 +44,7 @@ class ExactGets(GetOperations):
     answer = ExactDone
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
-        (keys,) = columns
-        count = len(keys)
-        nothing, zeros = [None] * count, [0] * count
-        return ClientExact(keys, [int(Kind.GET)] * count, nothing, nothing, zeros, [b""] * count)
+        return read_request(columns[0])
 
     def results(self, reply: ExactDone) -> list[Any]:
         self.measure(reply.values, len(reply.ends) - len(reply.failures))
@@ -52,7 +55,7 @@ class ExactGets(GetOperations):
 
     @property
     def max_keys(self) -> int:
-        return min(KEYS_PER_REQUEST, super().max_keys)
+        return min(MAX_KEYS, super().max_keys)
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.n // 2 + 1
@@ -62,21 +65,21 @@ class ExactGets(GetOperations):
 class OpenIds:
     """A context manager for new operation ids, which count as in flight until the block exits."""
 
-    __slots__ = ("_generator", "_ids")
+    __slots__ = ("_client", "_ids")
 
-    def __init__(self, generator: IdGenerator, count: int) -> None:
-        self._generator = generator
-        self._ids = generator.begin(runtime.wall_ms(), count)
+    def __init__(self, client: ExactClient, count: int) -> None:
+        self._client = client
+        self._ids = client.begin(count, runtime.wall_ms())
 
     def __enter__(self) -> list[bytes]:
         return self._ids
 
     def __exit__(self, *_: object) -> None:
-        self._generator.end(self._ids)
+        self._client.end(self._ids)
 
 
 class ExactWrites(OperationKind):
-    """Sends writes to exact keys. A write is (key, value, kind, condition, TTL in ms, id)."""
+    """Sends writes to exact keys. A row has the fields of an ExactWrite, and then its id."""
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT
@@ -84,41 +87,37 @@ class ExactWrites(OperationKind):
 
     def __init__(self, traffic: FlowControl) -> None:
         super().__init__(traffic)
-        self._clock = IdGenerator(runtime.random_bytes(CLIENT_BYTES))
+        self.client = ExactClient(runtime.random_bytes(CLIENT_BYTES))
 
     def ids(self, count: int) -> OpenIds:
-        return OpenIds(self._clock, count)
+        return OpenIds(self.client, count)
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
-        keys, values, kinds, conditions, ttls_ms, ids = columns
-        settled_ms = self._clock.settled_ms
-        again = options.request.again
-        return ClientExact(keys, kinds, values, conditions, ttls_ms, ids, settled_ms, again)
+        return self.client.request(columns, options.request.again)
 
     def weight(self, columns: Columns) -> int:
         return size_of(columns) + self.key_weight * len(columns[0])
 
     @property
     def max_keys(self) -> int:
-        return KEYS_PER_REQUEST
+        return MAX_KEYS
 
     def results(self, reply: ExactDone) -> list[Any]:
-        is_refused = any(failure.code == Code.EXPIRED for failure in reply.failures)
-        self._clock.learn(reply.clock, runtime.wall_ms(), is_refused)
+        self.client.on_reply(reply, runtime.wall_ms())
         return _ended(reply)
 
     def error_of(self, failure: Failure) -> DynamoError:
-        if failure.code == Code.UNKNOWN:
+        if failure.code in OUTCOME_UNKNOWN:
             return OperationTimeoutError(
                 failure.required, failure.received, True, failure.text, MAYBE_APPLIED
             )
-        if failure.code == Code.EXPIRED:
+        if is_id_refused(failure):
             return ForgottenError(0, 0, False, failure.text)
         return error_of_key(failure, True, self._settings.limits, self._traffic.retry_after_s)
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.n // 2 + 1
-        if refused.code in (Code.UNKNOWN, Code.TOO_LONG):  # TOO_LONG: only the reply was lost
+        if refused.code in OUTCOME_UNKNOWN:
             return OperationTimeoutError(quorum, 0, True, refused.text, MAYBE_APPLIED)
         return error_of_request(refused, True, quorum, self._traffic.retry_after_s)
 

@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from functools import partial
+from hashlib import blake2b
 from typing import Any, Protocol
 
 from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.wire.errors import Failure
 
@@ -100,6 +101,32 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
     finally:
         pool.channels.ended(channel, 1)
     return ended.result()
+
+
+async def ask_preferred(
+    pool: Pool, subject: bytes, request: Any, left_s: float, too_old: list[Channel]
+) -> tuple[Any, bool]:
+    """Send a request to the healthy coordinator that all clients prefer for `subject`.
+
+    Return the reply as `ask_channel` does, and whether the request may have run. A coordinator that
+    does not know the request is added to `too_old`. The next call avoids it, and any that failed.
+    """
+    channels = pool.channels
+    pool.ordered()  # lets coordinators that have recovered count as healthy again
+
+    def rank(name: str) -> tuple[bool, bool, bytes]:
+        return *channels.faults_of(name), blake2b(subject + name.encode(), digest_size=8).digest()
+
+    names = [one for one in channels.all_names() if channels.named().get(one) not in too_old]
+    if not names or (channel := await channels.reach(min(names, key=rank))) is None:
+        return None, False
+    reply = await ask_channel(pool, channel, request, left_s)
+    if isinstance(reply, Refused):
+        if reply.text == unknown_kind(request.KIND):
+            too_old.append(channel)
+        elif reply.code in (Code.NOT_READY, Code.UNAVAILABLE):  # leaving, or cut off from nodes
+            pool.mark_failed(channel)
+    return reply, channel not in too_old
 
 
 class Request:

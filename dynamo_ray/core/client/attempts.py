@@ -23,6 +23,7 @@ from dynamo_ray.core.messages.encoding import too_old_for, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, level_of
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
+    TRANSIENT,
     ClientGet,
     ClientPut,
     Code,
@@ -41,7 +42,7 @@ ROUNDS = 3
 PAUSE_S = 0.05
 MAX_OVERLOADED = 2
 # Refusals after which another coordinator may still accept the request.
-NOT_STARTED = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED, Code.TOO_OLD})
+NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
 # The answer of a coordinator whose release has no exact keys. Another one may be newer.
 UNKNOWN_KIND = Refused(Code.BAD_REQUEST, unknown_kind(ClientExact.KIND))
 

@@ -9,6 +9,8 @@ to correct the timestamps of its next ids.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 ID_BYTES = 16
 CLIENT_BYTES = 5
 COUNTER_RANGE = 1 << 24
@@ -16,9 +18,11 @@ SET_BACK_MS = 1000
 
 
 class IdGenerator:
+    """The ids of one client, and which of them are open. exact.py decides when they end."""
+
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
-        self._client = client
+        self.client = client
         self._number = 0
         self._ahead_ms = 0
         self._latest_ms = 0
@@ -30,10 +34,13 @@ class IdGenerator:
         if count:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
         first, self._number = self._number, self._number + count
-        head = latest_ms.to_bytes(8, "big") + self._client
+        head = latest_ms.to_bytes(8, "big") + self.client
         return [head + (n % COUNTER_RANGE).to_bytes(3, "big") for n in range(first, first + count)]
 
-    def end(self, ids: list[bytes]) -> None:
+    def has_made(self, id_: bytes) -> bool:
+        return id_.startswith(self.client, 8)
+
+    def end(self, ids: Iterable[bytes]) -> None:
         for id_ in ids:
             began_ms = int.from_bytes(id_[:8], "big")
             self._open[began_ms] -= 1
@@ -42,6 +49,7 @@ class IdGenerator:
 
     @property
     def settled_ms(self) -> int:
+        """The time before which all operations have ended."""
         return min(self._open, default=self._latest_ms)
 
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:

@@ -1,7 +1,8 @@
-"""Translates the failures of operations on exact keys into retries and Redis errors."""
+"""Translates the failures of operations on exact keys into Redis errors."""
 
 from __future__ import annotations
 
+from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN, may_retry
 from dynamo_ray.core.messages.messages import Code, Failure
 
 # Each error code tells the client whether the command may have taken effect. Only UNKNOWN may have.
@@ -25,22 +26,13 @@ OVERLOADED = (
 CONTENDED = (
     "OVERLOADED other clients kept changing the key, so the command had no effect; retry later"
 )
-# The operation was not applied, and may succeed a moment later.
-TRANSIENT = frozenset({Code.OVERLOADED, Code.EXPIRED, Code.NOT_READY, Code.OTHER_EPOCH})
-
-
-def is_retried(failure: Failure, is_write: bool) -> bool:
-    """Return whether a failed operation is safe to retry, and may succeed then."""
-    if failure.code in (Code.UNKNOWN, Code.TOO_LONG):
-        return not is_write  # rule known-outcomes
-    return failure.code in TRANSIENT
 
 
 def error_text(failure: Failure, is_write: bool) -> str:
     """Return the error reply for an operation that has finally failed."""
-    if is_retried(failure, is_write):
+    if may_retry(failure.code, is_write):
         return OVERLOADED
-    if failure.code in (Code.UNKNOWN, Code.TOO_LONG):
+    if failure.code in OUTCOME_UNKNOWN:
         return UNKNOWN
     if failure.code in (Code.NO_MEMORY, Code.READ_ONLY):
         return FULL

@@ -14,21 +14,28 @@ conditional-commands).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from hashlib import blake2b
+from operator import attrgetter
 from typing import Any, NamedTuple
 from zlib import crc32
 
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.client.ids import CLIENT_BYTES, SET_BACK_MS, IdGenerator
-from dynamo_ray.core.exact.content import NO_ID
+from dynamo_ray.core.client.exact import (
+    Batch,
+    BatchQueue,
+    ExactClient,
+    ExactWrite,
+    failures_of,
+    is_id_refused,
+    may_retry,
+    read_request,
+)
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
-from dynamo_ray.core.messages.messages import Code, Failure, Refused
+from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.redis.logic.batch_queues import BatchQueue, Request, Row
+from dynamo_ray.redis.logic.batch_queues import READ_BATCHES, WRITE_BATCHES, Row
 from dynamo_ray.redis.logic.cell import KEEP, Cell, NeedsRead
-from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text, is_retried
+from dynamo_ray.redis.logic.failures import CONTENDED, OVERLOADED, error_text
 from dynamo_ray.redis.logic.jobs import Job
 
 MAX_JOBS_PER_TURN = 128
@@ -40,7 +47,7 @@ IMMEDIATE_RETRIES = 2  # after a conflict
 class Ask(NamedTuple):
     """Effect: pass `message` to the coordinator, and its reply to `Scheduler.on_reply`."""
 
-    request: Request
+    request: Batch[Row]
     message: ClientExact
 
 
@@ -61,18 +68,14 @@ class Scheduler:
         self.finished: list[Job] = []
         self._client_id = client_id
         self._limits = limits
-        self._gets, self._inspections = (
-            BatchQueue(Kind.GET, limits),
-            BatchQueue(Kind.INSPECT, limits),
-        )
-        self._writes = BatchQueue(Kind.SET, limits, IdGenerator(client_id))
-        # An id's timestamp also dates lifetimes and tombstones. So if one key demands another time,
-        # because some client's clock is wrong, only the ids for that key are adjusted.
-        self._adjusted = BatchQueue(
-            Kind.SET, limits, IdGenerator(bytes(~b & 0xFF for b in client_id))
-        )
-        self._batch_queues = self._gets, self._inspections, self._writes, self._adjusted
-        self._readers: dict[bytes, list[Job]] = {}  # not yet in a lane
+        self._client = ExactClient(client_id, keeps_own_time=True)
+        self._gets = BatchQueue[Row](READ_BATCHES, limits)
+        self._inspections = BatchQueue[Row](READ_BATCHES, limits)
+        self._writes = BatchQueue[Row](WRITE_BATCHES, limits, attrgetter("write.value"))
+        # Writes to keys that demand another time in their ids, because a client's clock is wrong.
+        self._corrected = BatchQueue[Row](WRITE_BATCHES, limits, attrgetter("write.value"))
+        self._batch_queues = self._gets, self._inspections, self._writes, self._corrected
+        self._readers: dict[bytes, list[Job]] = {}  # not yet in `_gets`
         self._writers: dict[bytes, KeyQueue] = {}
         self._with_invalid_key: list[Job] = []
         self._due_keys: list[bytes] = []  # those whose next turn can begin
@@ -117,49 +120,37 @@ class Scheduler:
                 keys, self._due_keys = self._due_keys, []
                 for key in keys:
                     self._begin_turn(key)
-            for batch_queue in self._batch_queues:
-                while batch_queue.rows and batch_queue.is_open(now):
-                    asks += self._send(batch_queue)
+            for queue in self._batch_queues:
+                while queue.rows and queue.is_open(now):
+                    asks += self._send(queue)
             if not self._due_keys:
                 return asks
 
     def wakes_at(self) -> float | None:
         times: list[float | None] = [at for at, _ in self._paused]
-        for batch_queue in self._batch_queues:
-            if batch_queue.rows or (batch_queue is self._gets and self._readers):
-                times.append(batch_queue.opens_at)
+        for queue in self._batch_queues:
+            if queue.rows or (queue is self._gets and self._readers):
+                times.append(queue.opens_at)
         return min((at for at in times if at is not None), default=None)
 
     def on_reply(
-        self, request: Request, reply: ExactDone | Refused, now: float, wall_ms: int
+        self, request: Batch[Row], reply: ExactDone | Refused, now: float, wall_ms: int
     ) -> None:
         self._set_time(now, wall_ms)
-        batch_queue, rows = request.batch_queue, request.rows
-        failures: Sequence[Failure]
-        if isinstance(reply, Refused):
-            failures = [Failure(at, reply.code, 0, 0, reply.text) for at in range(len(rows))]
-            largest = 0
-        else:
-            failures = reply.failures
-            largest = max(map(len, filter(None, reply.values)), default=0)
-        codes = {failure.code for failure in failures}
-        batch_queue.end(
-            request, self._limits.value_bytes if Code.TOO_LONG in codes else largest, now
-        )
-        if request.generator is not None:
-            request.generator.end(request.ids)
-            if isinstance(reply, ExactDone) and Code.EXPIRED in codes:
-                self._adjust_ids(request, reply)
-        for failure in failures:
-            self._on_failure(rows[failure.index], failure, batch_queue.kind == Kind.SET)
+        queue, rows = request.queue, request.rows
+        queue.on_reply(request, reply, now)
+        if queue.has_writes:
+            self._client.finish(request.ids, reply, wall_ms)
+        for failure in failures_of(reply, len(rows)):
+            if queue.has_writes and isinstance(reply, ExactDone) and is_id_refused(failure):
+                for job in rows[failure.index].jobs:
+                    job.needs_cluster_time = True
+            self._on_failure(rows[failure.index], failure, queue.has_writes)
         if isinstance(reply, ExactDone):
             self._on_results(request, reply)
 
     def _set_time(self, now: float, wall_ms: int) -> None:
-        if wall_ms < self._wall_ms - SET_BACK_MS:
-            # One client's ids must not go back in time, so continue as another client.
-            seed = self._client_id + wall_ms.to_bytes(8, "big")
-            self._writes.ids = IdGenerator(blake2b(seed, digest_size=CLIENT_BYTES).digest())
+        self._client.on_time(wall_ms)
         self._now, self._wall_ms = now, wall_ms
 
     # ---- turns
@@ -213,34 +204,30 @@ class Scheduler:
     # ---- requests
 
     def _queue_write(self, row: Row) -> None:
-        is_adjusted = any(job.needs_cluster_time for job in row.jobs)
-        (self._adjusted if is_adjusted else self._writes).rows.append(row)
+        is_corrected = any(job.needs_cluster_time for job in row.jobs)
+        (self._corrected if is_corrected else self._writes).rows.append(row)
 
-    def _send(self, batch_queue: BatchQueue) -> list[Ask]:
-        rows, now = batch_queue.take(), self._now
+    def _send(self, queue: BatchQueue[Row]) -> list[Ask]:
+        rows, now = queue.take(), self._now
         for row in [row for row in rows if row.jobs[0].deadline < now]:
-            if batch_queue.kind == Kind.SET:  # its value may include the changes of the late jobs
+            if queue.has_writes:  # its value may include the changes of the late jobs
                 rows.remove(row)
                 self._retry(row, OVERLOADED, is_immediate=True)
             elif not self._drop_late(row, OVERLOADED):
                 rows.remove(row)
         if not rows:
             return []
-        request, keys, count = batch_queue.begin(rows, now), [row.key for row in rows], len(rows)
-        if batch_queue.ids is None:
-            nothing, ids = [None] * count, [b"" if batch_queue.kind == Kind.GET else NO_ID] * count
-            message = ClientExact(
-                keys, [batch_queue.kind.value] * count, nothing, nothing, [0] * count, ids
-            )
-            return [Ask(request, message)]
-        request.ids = batch_queue.ids.begin(self._wall_ms, count)
-        kinds, values, conditions, expiries = zip(*[row.write for row in rows], strict=True)
-        ttls_ms = [_ttl_ms(expiry_ms, self._wall_ms) if expiry_ms else 0 for expiry_ms in expiries]
-        fields = [*map(int, kinds)], values, conditions, ttls_ms, request.ids
-        return [Ask(request, ClientExact(keys, *fields, batch_queue.ids.settled_ms))]
+        request = queue.on_sent(rows, now)
+        if not queue.has_writes:
+            kind = Kind.GET if queue is self._gets else Kind.INSPECT
+            return [Ask(request, read_request([row.key for row in rows], kind))]
+        writes = [_write_of(row, self._wall_ms) for row in rows]
+        message = self._client.start(writes, self._wall_ms, queue is self._corrected)
+        request.ids = message.ids
+        return [Ask(request, message)]
 
-    def _on_results(self, request: Request, reply: ExactDone) -> None:
-        kind, limits, wall_ms = request.batch_queue.kind, self._limits, self._wall_ms
+    def _on_results(self, request: Batch[Row], reply: ExactDone) -> None:
+        queue, limits, wall_ms = request.queue, self._limits, self._wall_ms
         results = zip(
             request.rows, reply.ends, reply.versions, reply.values, reply.left_ms, strict=True
         )
@@ -248,9 +235,9 @@ class Scheduler:
         for row, end, version, value, left_ms in results:
             if failed and row in failed:
                 continue
-            if kind == Kind.GET:
+            if queue is self._gets:
                 self._on_read(row, Cell(row.key, limits, wall_ms, value, version, left_ms))
-            elif kind == Kind.INSPECT:
+            elif queue is self._inspections:
                 self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
             elif row.is_shortcut:
                 self._on_shortcut(row, end, version, value)
@@ -286,17 +273,9 @@ class Scheduler:
 
     # ---- failures
 
-    def _adjust_ids(self, request: Request, reply: ExactDone) -> None:
-        assert self._adjusted.ids is not None
-        # Only a refusal of its own ids may set the generator back, or they would look settled.
-        self._adjusted.ids.learn(reply.clock, self._wall_ms, request.batch_queue is self._adjusted)
-        for failure in reply.failures:
-            for job in request.rows[failure.index].jobs if failure.code == Code.EXPIRED else ():
-                job.needs_cluster_time = True
-
     def _on_failure(self, row: Row, failure: Failure, is_write: bool) -> None:
         text = error_text(failure, is_write)
-        if is_retried(failure, is_write):
+        if may_retry(failure.code, is_write):
             self._retry(row, text, is_immediate=False)
             return
         for job in row.jobs:
@@ -335,6 +314,11 @@ class Scheduler:
             self._release(row.key)
         else:
             self._gets.rows.append(row)
+
+
+def _write_of(row: Row, wall_ms: int) -> ExactWrite:
+    kind, value, condition, expiry_ms = row.write
+    return ExactWrite(row.key, value, kind, condition, expiry_ms and _ttl_ms(expiry_ms, wall_ms))
 
 
 def _ttl_ms(expiry_ms: int, wall_ms: int) -> int:

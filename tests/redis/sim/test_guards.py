@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.messages.exact import Kind
-from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.redis import connection
 from dynamo_ray.redis.commands import transactions
 from dynamo_ray.redis.logic import failures, scheduler
@@ -70,12 +70,7 @@ def writes_are_unconditional(patch):
 
 
 def unknown_writes_are_retried(patch):
-    is_retried = failures.is_retried
-    patch.setattr(
-        scheduler,
-        "is_retried",
-        lambda one, *more: one.code == Code.UNKNOWN or is_retried(one, *more),
-    )
+    patch.setattr(scheduler, "may_retry", lambda code, is_write: may_retry(code, False))
     begin = Job.__init__  # a write often fails only at its job's deadline, so leave time to retry
     patch.setattr(Job, "__init__", lambda job, *first: begin(job, *first[:-1], first[-1] + 2))
 

@@ -1,0 +1,230 @@
+"""The client side of exact keys, for the Python client, the Redis server and `first_seen`.
+
+    begin ─► request ─► on_reply ─┬─ a result, or a failure that is final ─► end
+      ▲         ▲                 │
+      │         └── same id ──────┤ the outcome is unknown
+      └── end ───── new id ───────┘ `may_retry`: the write was not applied
+
+Owners apply each operation id at most once. So a write is applied at most once if it gets a new id
+only after a refusal (rule known-outcomes). Each request tells the owners which ids have ended, so
+that they can forget them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from dynamo_ray.core.client.ids import CLIENT_BYTES, ID_BYTES, SET_BACK_MS, IdGenerator
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
+from dynamo_ray.core.messages.messages import TRANSIENT, Code, Failure, Refused
+from dynamo_ray.core.settings import Limits
+
+R = TypeVar("R")
+MAX_KEYS = 250  # in one request
+# The failures after which a write may have been applied. With TOO_LONG, only its reply was lost.
+OUTCOME_UNKNOWN = frozenset({Code.UNKNOWN, Code.TOO_LONG})
+
+
+def may_retry(code: int, is_write: bool) -> bool:
+    """Return whether a failed operation is safe to repeat as a new one, and may succeed then."""
+    return not is_write if code in OUTCOME_UNKNOWN else code in TRANSIENT
+
+
+def is_id_refused(failure: Failure) -> bool:
+    """Return whether the owners refused a write for the timestamp in its operation id."""
+    return failure.code == Code.EXPIRED
+
+
+def failures_of(reply: ExactDone | Refused, count: int) -> Sequence[Failure]:
+    """Return the failures among the `count` operations of a request, also if it was refused."""
+    if isinstance(reply, Refused):
+        return [Failure(at, reply.code, 0, 0, reply.text) for at in range(count)]
+    return reply.failures
+
+
+class ExactWrite(NamedTuple):
+    """A write to an exact key. core/messages/exact.py defines the kinds and the conditions."""
+
+    key: bytes
+    value: bytes | None
+    kind: int
+    condition: int | None = None
+    ttl_ms: int = 0
+
+
+def read_request(keys: Sequence[bytes], kind: int = Kind.GET) -> ClientExact:
+    """Return the request that reads `keys`. `kind` is GET or INSPECT."""
+    count, id_ = len(keys), b"" if kind == Kind.GET else bytes(ID_BYTES)
+    nothing = [None] * count
+    return ClientExact(keys, [int(kind)] * count, nothing, nothing, [0] * count, [id_] * count)
+
+
+class ExactClient:
+    """Gives writes their operation ids, builds their requests, and corrects a wrong clock.
+
+    By default, the timestamps of all ids follow the times that replies report. But a timestamp also
+    dates TTLs and tombstones, so a server must not pass on the error of some other client's clock.
+    With `keeps_own_time`, only the writes for which the caller asks get a corrected timestamp.
+
+    Without `reports_ended`, owners keep ids until these are too old, which suits keys that are
+    rarely written again.
+    """
+
+    def __init__(
+        self, client_id: bytes, *, keeps_own_time: bool = False, reports_ended: bool = True
+    ) -> None:
+        self._usual = self._corrected = IdGenerator(client_id)
+        if keeps_own_time:
+            self._corrected = IdGenerator(bytes(~byte & 0xFF for byte in client_id))
+        self._keeps_own_time, self._reports_ended = keeps_own_time, reports_ended
+        self._wall_ms = 0
+
+    def on_time(self, wall_ms: int) -> None:
+        """Follow a system clock that is set back, if this client keeps its own time."""
+        if wall_ms < self._wall_ms - SET_BACK_MS and self._keeps_own_time:
+            # One client's ids must not go back in time, so continue as another client.
+            seed = self._usual.client + wall_ms.to_bytes(8, "big")
+            self._usual = IdGenerator(blake2b(seed, digest_size=CLIENT_BYTES).digest())
+        self._wall_ms = wall_ms
+
+    def begin(self, count: int, wall_ms: int, is_corrected: bool = False) -> list[bytes]:
+        """Return new ids for `count` writes. Pass them to `end` once they will not be resent."""
+        return (self._corrected if is_corrected else self._usual).begin(wall_ms, count)
+
+    def request(self, columns: Sequence[Sequence[Any]], again: bool = False) -> ClientExact:
+        """Return the request for writes, given as the columns of ExactWrite and a column of ids.
+
+        `again` must be True if any of the ids may have reached an owner before.
+        """
+        keys, values, kinds, conditions, ttls_ms, ids = columns
+        generator = self._generator_of(ids) if self._reports_ended else None
+        settled_ms = 0 if generator is None else generator.settled_ms
+        kinds = [*map(int, kinds)]
+        return ClientExact(keys, kinds, values, conditions, ttls_ms, ids, settled_ms, again)
+
+    def on_reply(self, reply: ExactDone, wall_ms: int, ids: Sequence[bytes] = ()) -> None:
+        """Learn the cluster's time from a reply to writes. Only `keeps_own_time` needs `ids`."""
+        is_refused = any(map(is_id_refused, reply.failures))
+        if not self._keeps_own_time:
+            self._corrected.learn(reply.clock, wall_ms, is_refused)
+        elif is_refused:
+            # Only a refusal of its own ids may set a generator back, or they would look ended.
+            self._corrected.learn(reply.clock, wall_ms, self._generator_of(ids) is self._corrected)
+
+    def end(self, ids: Sequence[bytes]) -> None:
+        """End the ids of one call of `begin`. Owners may refuse them from now on."""
+        if (generator := self._generator_of(ids)) is not None:
+            generator.end(ids)
+
+    def start(
+        self, writes: Sequence[ExactWrite], wall_ms: int, is_corrected: bool = False
+    ) -> ClientExact:
+        """Return the request for writes that are sent only once. Pass its reply to `finish`."""
+        ids = self.begin(len(writes), wall_ms, is_corrected)
+        return self.request((*zip(*writes, strict=True), ids))
+
+    def finish(self, ids: Sequence[bytes], reply: ExactDone | Refused, wall_ms: int) -> None:
+        self.end(ids)
+        if isinstance(reply, ExactDone):
+            self.on_reply(reply, wall_ms, ids)
+
+    def _generator_of(self, ids: Sequence[bytes]) -> IdGenerator | None:
+        for generator in (self._usual, self._corrected):
+            if ids and generator.has_made(ids[0]):
+                return generator
+        return None  # `on_time` has replaced it
+
+
+class BatchPolicy(NamedTuple):
+    """When a BatchQueue sends a request, and how large the reply may get.
+
+    Few requests in flight make large batches, which cost less per key. So only `max_fresh` may be
+    younger than `fresh_s`. Older ones do not count, so that a hung owner delays no other keys.
+
+    Callers that were just answered are likely to come again. If there were `min_gathered` or more,
+    the next request waits for them: for `gather_share` of the last request's duration, and at most
+    for `max_gather_s`.
+    """
+
+    max_reply_bytes: int
+    max_in_flight: int
+    max_fresh: int
+    fresh_s: float
+    min_gathered: int = 0
+    gather_share: float = 0.0
+    max_gather_s: float = 0.0
+
+
+class Batch(Generic[R]):
+    """The operations of one request in flight, with their ids if they are writes."""
+
+    __slots__ = ("ids", "queue", "rows", "sent_at")
+
+    def __init__(self, queue: BatchQueue[R], rows: list[R], sent_at: float) -> None:
+        self.queue, self.rows, self.sent_at = queue, rows, sent_at
+        self.ids: Sequence[bytes] = ()
+
+
+class BatchQueue(Generic[R]):
+    """Operations that wait to be sent together. For writes, `value_of` returns a row's value."""
+
+    def __init__(
+        self,
+        policy: BatchPolicy,
+        limits: Limits,
+        value_of: Callable[[R], bytes | None] | None = None,
+    ) -> None:
+        self.rows: deque[R] = deque()
+        self.has_writes = value_of is not None
+        self._policy, self._limits, self._value_of = policy, limits, value_of
+        self._in_flight: dict[Batch[R], None] = {}  # oldest first
+        self._gather_until, self._expected_rows = 0.0, 0
+        self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
+
+    @property
+    def opens_at(self) -> float | None:
+        """The time from which another request may be sent, or None if it must await a reply."""
+        policy = self._policy
+        if len(self._in_flight) < policy.max_fresh:
+            return self._gather_until if len(self.rows) < self._expected_rows else 0.0
+        if len(self._in_flight) >= policy.max_in_flight:
+            return None
+        return list(self._in_flight)[-policy.max_fresh].sent_at + policy.fresh_s
+
+    def is_open(self, now: float) -> bool:
+        opens_at = self.opens_at
+        return opens_at is not None and opens_at <= now
+
+    def take(self) -> list[R]:
+        """Remove and return as many rows as fit into one request."""
+        most = max(1, self._policy.max_reply_bytes // (self._value_bytes + 1))
+        count = min(most, MAX_KEYS, self._limits.batch_keys, len(self.rows))
+        if self._value_of is None:
+            return [self.rows.popleft() for _ in range(count)]
+        rows, size = list[R](), 0
+        while len(rows) < count:
+            size += len(self._value_of(self.rows[0]) or b"")
+            if rows and size > self._limits.batch_bytes:
+                break
+            rows.append(self.rows.popleft())
+        return rows
+
+    def on_sent(self, rows: list[R], now: float) -> Batch[R]:
+        batch = Batch(self, rows, now)
+        self._in_flight[batch], self._expected_rows = None, 0
+        return batch
+
+    def on_reply(self, batch: Batch[R], reply: ExactDone | Refused, now: float) -> None:
+        del self._in_flight[batch]
+        policy, expected = self._policy, len(batch.rows) + len(self.rows)
+        if policy.max_gather_s and expected >= policy.min_gathered:
+            wait_s = min(policy.max_gather_s, policy.gather_share * (now - batch.sent_at))
+            self._gather_until, self._expected_rows = now + wait_s, min(MAX_KEYS, expected)
+        values = reply.values if isinstance(reply, ExactDone) else ()
+        largest = max(map(len, filter(None, values)), default=0)
+        if Code.TOO_LONG in [failure.code for failure in failures_of(reply, 1)]:
+            largest = self._limits.value_bytes
+        self._value_bytes = max(largest, self._value_bytes * 7 // 8)
