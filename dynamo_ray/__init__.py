@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from dynamo_ray.core.settings import SettingsError
     from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
     from dynamo_ray.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
-    from dynamo_ray.crdt.contents import shared_contents
+    from dynamo_ray.crdt.payloads import shared_contents
     from dynamo_ray.errors import (
         AuthenticationError,
         BackupError,
@@ -130,7 +130,7 @@ _HOMES = {
     "client.blocking.exact": ("ExactKeys",),
     "crdt.async_types": ("AsyncSharedDict", "AsyncSharedFlag", "AsyncSharedSet"),
     "crdt.blocking_types": ("SharedDict", "SharedFlag", "SharedSet"),
-    "crdt.contents": ("shared_contents",),
+    "crdt.payloads": ("shared_contents",),
     "resolvers": ("Resolver", "Sibling", "keep_all", "last_write_wins", "union_of_sets"),
     "redis.admin.status": ("RedisStatus",),
     "admin.status": ("NodeStatus", "Status"),

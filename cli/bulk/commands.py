@@ -478,8 +478,8 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
 def _dump_rows(
     value_bytes: int, page: partition_scan.Rows, counts: dict[str, int]
 ) -> list[dict[str, Any]]:
+    from dynamo_ray.add_ons import SHARED
     from dynamo_ray.client.results import shown_at
-    from dynamo_ray.crdt.logic.header import is_shared
 
     now_ms = time.time_ns() // 1_000_000
     rows = []
@@ -496,7 +496,7 @@ def _dump_rows(
             }
             for position, sibling in enumerate(siblings)
         ]
-        if len(siblings) == 1 and is_shared(siblings[0].value):
+        if len(siblings) == 1 and SHARED.matches(siblings[0].value):
             shown = _shown(siblings[0])
             # With longer contents, the line could exceed what `load` reads.
             if shown.type_name and len(shown.text) <= 2 * value_bytes:

@@ -45,7 +45,7 @@ class Shown(NamedTuple):
 
 def shown_siblings(found: Found) -> list[Shown]:
     """Return a key's siblings for output, with those of a shared value merged into one."""
-    from dynamo_ray.client.results import compacted
+    from dynamo_ray.crdt.payloads import compacted
 
     siblings = [_shown(sibling) for sibling in compacted(found.siblings)]
     if sum(one.is_shared for one in siblings) < 2:
@@ -70,7 +70,7 @@ def problem_of(siblings: list[Shown]) -> str:
 
 
 def _shown(sibling: Sibling) -> Shown:
-    from dynamo_ray.crdt.contents import shared_contents
+    from dynamo_ray.crdt.payloads import shared_contents
     from dynamo_ray.errors import WrongTypeError
 
     try:

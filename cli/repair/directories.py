@@ -80,15 +80,15 @@ def _counts(summary: DirectorySummary) -> dict[str, int]:
 
 def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
     """Count the keys that hold only a shared value, and those of them with several siblings."""
+    from dynamo_ray.add_ons import SHARED
     from dynamo_ray.core.versions.version import Kind, decode
-    from dynamo_ray.crdt.logic.header import MAGIC, is_shared
 
     shared = uncompacted = 0
     for states in summary.examined.found.maps:
         for _, state in states.items():
-            if MAGIC in state:
+            if SHARED.magic in state:
                 values = [one.payload for one in decode(state).versions if one.kind == Kind.VALUE]
-                if values and all(map(is_shared, values)):
+                if values and all(map(SHARED.matches, values)):
                     shared += 1
                     uncompacted += len(values) > 1
     return shared, uncompacted

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Se
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
+from dynamo_ray.client.add_ons import AsyncClientAddOns
 from dynamo_ray.client.arguments import (
     K,
     Key,
@@ -48,11 +49,6 @@ from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
-from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-from dynamo_ray.crdt.change_queue import ChangeQueue
-from dynamo_ray.crdt.guard import OpenedKeys, check_plain
-from dynamo_ray.crdt.key import CrdtKey
-from dynamo_ray.crdt.logic.value import Kind
 from dynamo_ray.errors import (
     BadRequestError,
     ClosedError,
@@ -77,7 +73,7 @@ UPDATE_PAUSE_S = 0.1
 
 
 @with_old_names("ask", "begin_update", "more_keys", "more_rows", "share", "write_back")
-class AsyncClient(Generic[V]):
+class AsyncClient(AsyncClientAddOns, Generic[V]):
     """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:
@@ -96,11 +92,10 @@ class AsyncClient(Generic[V]):
     _coding = BYTES
 
     def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
+        super().__init__()
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
-        self._opened = OpenedKeys()
-        self._changes = ChangeQueue()
         timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
         self._get_options = self._put_options = BatchOptions(timeout_s)
 
@@ -458,33 +453,6 @@ class AsyncClient(Generic[V]):
 
         return await position.rows(lambda: self._more_keys(position), get)
 
-    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedSet:
-        """Return the set in `key`, whose concurrent changes merge. This sends no request.
-
-        With `ttl_s`, the whole set expires that many seconds after its last change, and every
-        change reads and rewrites it. All programs that change the set must then pass `ttl_s`.
-        """
-        return AsyncSharedSet(self._open(key, Kind.SET, ttl_s))
-
-    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedDict:
-        """Return the dict in `key`, whose concurrent changes merge. See `shared_set`."""
-        return AsyncSharedDict(self._open(key, Kind.DICT, ttl_s))
-
-    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedFlag:
-        """Return the flag in `key`, whose concurrent changes merge. See `shared_set`."""
-        return AsyncSharedFlag(self._open(key, Kind.FLAG, ttl_s))
-
-    def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
-        ttl_ms_of(ttl_s)
-        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s)
-
-    async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
-        """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""
-        if self._opened.needs_check(key, value):
-            found = await self._raw.get(key, timeout_s=options.timeout_s)
-            check_plain(found.values, is_delete=value is None)
-            self._opened.pop(key, None)
-
     async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
         await self._write(put_row(key, None, context, None), self._options(self._put_options))
 
@@ -631,17 +599,6 @@ class AsyncClient(Generic[V]):
         with self._in_flight:
             results = await self._shared.puts.many(columns, options)
         return outcomes_of(good, results, written_of, wrong)
-
-    async def _refused(
-        self, items: Mapping[Key, bytes | None], options: BatchOptions
-    ) -> dict[Any, DynamoError]:
-        """Return the errors of those plain writes among `items` that `_check_plain` refuses."""
-        if self._opened.keys().isdisjoint(keys_bytes(list(items))):  # much quicker than the rest
-            return {}
-        keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]
-        checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
-        outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)
-        return {key: one for key, one in outcomes if isinstance(one, DynamoError)}
 
 
 def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_closed: bool) -> str:

@@ -11,11 +11,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dynamo_ray import codecs
+from dynamo_ray.add_ons import SHARED
 from dynamo_ray.client.arguments import InvalidValue, Key, items_of, key_bytes, value_bytes
 from dynamo_ray.client.results import ExactFound, Found, preview, value_to_update
 from dynamo_ray.client.transport.reply_errors import outcomes_of
-from dynamo_ray.crdt.guard import check_plain
-from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.errors import (
     NUMBER,
     BadRequestError,
@@ -97,7 +96,7 @@ class ObjectCoding(Coding):
         return self.codec.encode(value)
 
     def decode(self, key: Key, data: bytes) -> Any:
-        if is_shared(data):
+        if SHARED.matches(data):
             problem = "it holds a shared value; use shared_set, shared_dict or shared_flag"
             raise DecodeError(key, self.codec.name, problem)
         try:
@@ -153,7 +152,7 @@ class ObjectCoding(Coding):
             return decoded.resolved(resolver) if isinstance(found, Found) else decoded.value
 
         if isinstance(found, Found):
-            check_plain(found.values)
+            SHARED.check_plain(found.values)
         value = read()
         if (result := change(value)) is not None:
             return self.encode(result)

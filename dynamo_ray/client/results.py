@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
+from dynamo_ray.add_ons import SHARED
 from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
@@ -20,11 +21,7 @@ from dynamo_ray.core.versions.version import (
     is_simple,
     never_expires,
 )
-from dynamo_ray.crdt.contents import shared_contents
-from dynamo_ray.crdt.encoding import merged_payload
-from dynamo_ray.crdt.guard import check_plain
-from dynamo_ray.crdt.logic.header import is_shared
-from dynamo_ray.errors import WrongTypeError, shown
+from dynamo_ray.errors import shown
 from dynamo_ray.native import module
 from dynamo_ray.resolvers import Resolver, Sibling, V_co, conflict_of, resolved_bytes, resolver_of
 
@@ -179,9 +176,9 @@ class Found(Kept, Generic[V_co]):
         siblings = _siblings_in(self._state)
         values = tuple(dict.fromkeys(sibling.value for sibling in siblings))
         if len(values) > 1:
-            if all(map(is_shared, values)):
-                return merged_payload(values)
-            siblings = compacted(siblings)  # a resolver must not pick one change of a shared value
+            if all(map(SHARED.matches, values)):
+                return SHARED.merged(values)
+            siblings = SHARED.compacted(siblings, None)  # a resolver must not pick one change
             if self._resolver is None:
                 raise conflict_of(siblings)
             return self._resolver(siblings)
@@ -218,7 +215,7 @@ class Found(Kept, Generic[V_co]):
 
     def _shown(self) -> str:
         values: tuple[Any, ...] = self.values
-        return "shared value" if values and all(map(is_shared, values)) else preview(values)
+        return "shared value" if values and all(map(SHARED.matches, values)) else preview(values)
 
 
 def _siblings_in(state: bytes | None) -> tuple[Sibling[Any], ...]:
@@ -233,7 +230,7 @@ def state_of(found: Found) -> State:
 
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
     values, resolver = found.values, resolver_of(resolver)
-    check_plain(values)
+    SHARED.check_plain(values)
     if len(values) > 1:
         return resolved_bytes(found.resolved(resolver))
     return values[0] if values else None
@@ -252,37 +249,18 @@ def left_ms(found: Found, now_ms: int) -> int:
 def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 
-    The siblings of a shared set, dict or flag are merged into one value; see `compacted`.
+    The siblings of a shared set, dict or flag are merged into one value, if it fits `max_bytes`.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
         if state[KIND_AT] != Kind.VALUE:
             return ()
-        if not is_shared(value := state[PAYLOAD_AT:]):
+        if not SHARED.matches(value := state[PAYLOAD_AT:]):
             return (Sibling(value, wall_ms),)
     siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
-    return compacted(tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes)
-
-
-def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tuple[Sibling, ...]:
-    """Return `siblings`, with those of a shared set, dict or flag merged into one, which is first.
-
-    The merged value is valid under any key. The siblings are returned unchanged if one of them is
-    damaged or has a newer format, or if the merged value would be longer than `max_bytes`.
-    """
-    shared = [sibling for sibling in siblings if is_shared(sibling.value)]
-    if not shared:
-        return siblings
-    try:
-        # Even a single sibling is rewritten, because a fold records details of its own key's clock.
-        value = merged_payload(one.value for one in shared)
-        shared_contents(value)
-    except WrongTypeError:
-        return siblings
-    if max_bytes is not None and len(value) > max_bytes:
-        return siblings
-    merged = Sibling(value, max(one.wall_ms for one in shared))
-    return (merged, *(sibling for sibling in siblings if not is_shared(sibling.value)))
+    return SHARED.compacted(
+        tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes
+    )
 
 
 def preview(values: Sequence[Any]) -> str:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons import SHARED
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.client.arguments import (
     Key,
@@ -53,8 +54,6 @@ from dynamo_ray.cluster.connecting import (
 )
 from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
-from dynamo_ray.crdt.contents import shared_contents
-from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,
@@ -414,7 +413,7 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
                     for key, state in zip(rows.keys, rows.states, strict=True):
                         if not (siblings := shown_at(state, now_ms)):
                             continue
-                        shared = sum(is_shared(one.value) for one in siblings)
+                        shared = sum(SHARED.matches(one.value) for one in siblings)
                         for value in _values(read, key, siblings, shared):
                             keys.append(key)
                             values.append(value)
@@ -438,10 +437,10 @@ def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int
 
 
 def _decoded(codec: AnyCodec, value: Any) -> Any:
-    if not (isinstance(value, bytes) and is_shared(value)):
+    if not (isinstance(value, bytes) and SHARED.matches(value)):
         return codec_named(codec).decode(value)
     try:
-        return shared_contents(value)
+        return SHARED.contents(value)
     except WrongTypeError:
         return value
 
@@ -500,7 +499,7 @@ def _items(writing: WriteSpec, given: Iterable[pa.Table]) -> Iterator[Item | Fai
             values = _cells(batch, value_column, writing.codec)
             for key, value in zip(keys, values, strict=True):
                 item = _item(key, value, encode, problem)
-                if isinstance(item, Item) and is_shared(item.value):
+                if isinstance(item, Item) and SHARED.matches(item.value):
                     # These rows may be siblings that `read_dataset` could not fold.
                     item = item._replace(beside=key == previous or not _is_readable(item.value))
                 previous = key
@@ -534,7 +533,7 @@ def _item(
 
 def _is_readable(shared: bytes) -> bool:
     try:
-        shared_contents(shared)
+        SHARED.contents(shared)
     except WrongTypeError:
         return False
     return True

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any
 
+from dynamo_ray.client.arguments import Key, key_bytes, keys_bytes, ttl_ms_of
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.crdt.change_queue import ChangeQueue
 from dynamo_ray.crdt.contents import (
     checked_fields,
     checked_items,
     checked_name,
-    dict_of,
     items_to_match,
     read_fields,
 )
-from dynamo_ray.crdt.key import CrdtKey
+from dynamo_ray.crdt.guard import OpenedKeys
+from dynamo_ray.crdt.key import CrdtKey, RawClient
 from dynamo_ray.crdt.logic import entries
-from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.crdt.logic.value import Kind
+from dynamo_ray.crdt.payloads import check_plain, dict_of
+from dynamo_ray.errors import DynamoError, WrongTypeError
 from dynamo_ray.process import runtime
 
 NO_DEFAULT: Any = object()
@@ -183,3 +189,53 @@ class AsyncSharedFlag(_AsyncShared):
     async def clear(self) -> None:
         """Clear the flag, unless it is being set concurrently."""
         await self._key.apply(entries.CLEAR_FLAG)
+
+
+class AsyncSharedValues:
+    """The methods of AsyncClient that open shared values, and protect them from plain writes."""
+
+    def __init__(self) -> None:
+        self._opened = OpenedKeys()
+        self._changes = ChangeQueue()
+
+    @property
+    def _raw(self) -> RawClient:
+        raise NotImplementedError
+
+    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedSet:
+        """Return the set in `key`, whose concurrent changes merge. This sends no request.
+
+        With `ttl_s`, the whole set expires that many seconds after its last change, and every
+        change reads and rewrites it. All programs that change the set must then pass `ttl_s`.
+        """
+        return AsyncSharedSet(self._open(key, Kind.SET, ttl_s))
+
+    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedDict:
+        """Return the dict in `key`, whose concurrent changes merge. See `shared_set`."""
+        return AsyncSharedDict(self._open(key, Kind.DICT, ttl_s))
+
+    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> AsyncSharedFlag:
+        """Return the flag in `key`, whose concurrent changes merge. See `shared_set`."""
+        return AsyncSharedFlag(self._open(key, Kind.FLAG, ttl_s))
+
+    def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
+        ttl_ms_of(ttl_s)
+        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s)
+
+    async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
+        """Raise WrongTypeError if this plain write would replace a value opened as a shared one."""
+        if self._opened.needs_check(key, value):
+            found = await self._raw.get(key, timeout_s=options.timeout_s)
+            check_plain(found.values, is_delete=value is None)
+            self._opened.pop(key, None)
+
+    async def _refused(
+        self, items: Mapping[Key, bytes | None], options: BatchOptions
+    ) -> dict[Any, DynamoError]:
+        """Return the errors of those plain writes among `items` that `_check_plain` refuses."""
+        if self._opened.keys().isdisjoint(keys_bytes(list(items))):  # much quicker than the rest
+            return {}
+        keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]
+        checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
+        outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)
+        return {key: one for key, one in outcomes if isinstance(one, DynamoError)}

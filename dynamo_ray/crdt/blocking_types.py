@@ -18,36 +18,38 @@ from collections.abc import (
     ValuesView,
 )
 from collections.abc import Set as AbstractSet
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from dynamo_ray.client.arguments import Key, key_bytes, ttl_ms_of
-from dynamo_ray.client.blocking.methods import BlockingMethods, wraps_async
+from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.bounds import bounded
-from dynamo_ray.crdt.async_types import NO_DEFAULT, AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.crdt.async_types import (
+    NO_DEFAULT,
+    AsyncSharedDict,
+    AsyncSharedFlag,
+    AsyncSharedSet,
+    AsyncSharedValues,
+)
 from dynamo_ray.crdt.contents import checked_items, checked_name, items_to_match, read_fields
 from dynamo_ray.errors import shown
-
-if TYPE_CHECKING:
-    from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.client.blocking.client import Client
 
 _MISSING: Any = object()
 
 
 class _Shared(BlockingMethods):
-    def __init__(self, client: Client, key: Key, ttl_s: float | None) -> None:
+    def __init__(self, client: BlockingMethods, key: Key, ttl_s: float | None) -> None:
         ttl_ms_of(ttl_s)
         self._client = client
         self._key = key_bytes(key)
         self._ttl_s = ttl_s
 
-    def _open(self, client: AsyncClient) -> Any:
+    def _open(self, client: AsyncSharedValues) -> Any:
         raise NotImplementedError
 
     def _run(
         self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
     ) -> Any:
-        async def run(client: AsyncClient) -> Any:
+        async def run(client: AsyncSharedValues) -> Any:
             return await operation(self._open(client))
 
         return self._client._run(run, timeout_s)
@@ -90,12 +92,12 @@ class SharedSet(_Shared, MutableSet[Any]):
     """
 
     def __init__(
-        self, client: Client, key: Key, ttl_s: float | None, field: str | None = None
+        self, client: BlockingMethods, key: Key, ttl_s: float | None, field: str | None = None
     ) -> None:
         super().__init__(client, key, ttl_s)
         self._field = field
 
-    def _open(self, client: AsyncClient) -> AsyncSharedSet:
+    def _open(self, client: AsyncSharedValues) -> AsyncSharedSet:
         if self._field is None:
             return client.shared_set(self._key, ttl_s=self._ttl_s)
         return client.shared_dict(self._key, ttl_s=self._ttl_s).set(self._field)
@@ -194,7 +196,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
     value; `read` returns all fields at once. Errors are the same as for SharedSet.
     """
 
-    def _open(self, client: AsyncClient) -> AsyncSharedDict:
+    def _open(self, client: AsyncSharedValues) -> AsyncSharedDict:
         return client.shared_dict(self._key, ttl_s=self._ttl_s)
 
     def read(self) -> dict[str, Any]:
@@ -276,7 +278,7 @@ class SharedFlag(_Shared):
     If it is set and cleared concurrently, it stays set. Errors are the same as for SharedSet.
     """
 
-    def _open(self, client: AsyncClient) -> AsyncSharedFlag:
+    def _open(self, client: AsyncSharedValues) -> AsyncSharedFlag:
         return client.shared_flag(self._key, ttl_s=self._ttl_s)
 
     @wraps_async(AsyncSharedFlag.is_set)
@@ -293,3 +295,23 @@ class SharedFlag(_Shared):
 
     def __bool__(self) -> bool:
         return self.is_set()
+
+
+class SharedValues(BlockingMethods):
+    """The methods of Client that open shared values."""
+
+    @property
+    def _raw(self) -> BlockingMethods:
+        raise NotImplementedError
+
+    @documented_like(AsyncSharedValues.shared_set)
+    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> SharedSet:
+        return SharedSet(self._raw, key, ttl_s)
+
+    @documented_like(AsyncSharedValues.shared_dict)
+    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> SharedDict:
+        return SharedDict(self._raw, key, ttl_s)
+
+    @documented_like(AsyncSharedValues.shared_flag)
+    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> SharedFlag:
+        return SharedFlag(self._raw, key, ttl_s)

@@ -13,10 +13,10 @@ from collections.abc import Collection, Hashable, Sequence
 from contextvars import Context, copy_context
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
+from dynamo_ray.crdt.key import CrdtKey
 from dynamo_ray.crdt.logic.combining import Combination
 from dynamo_ray.crdt.logic.entries import Edit
 from dynamo_ray.crdt.logic.names import BLOCK
@@ -24,9 +24,6 @@ from dynamo_ray.crdt.logic.schedule import Schedule
 from dynamo_ray.crdt.logic.value import Entry
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.crdt.key import CrdtKey
 
 # A caller whose time-out ends at most this long before its batch's waits for the batch's result,
 # which is more precise than "may have been applied".

@@ -1,4 +1,4 @@
-"""Conversion between Python objects and the items and fields of shared values."""
+"""Checks Python objects, and converts them to the items and fields of shared values."""
 
 from __future__ import annotations
 
@@ -11,41 +11,15 @@ from typing import Any
 import msgpack
 
 from dynamo_ray.client.bounds import MEMBER_BYTES, read_dict, read_distinct, read_into
-from dynamo_ray.crdt.encoding import DAMAGED, decode
-from dynamo_ray.crdt.logic.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
-from dynamo_ray.crdt.logic.header import is_shared
+from dynamo_ray.crdt.logic.entries import Field, Item
 from dynamo_ray.crdt.logic.names import BLOCK
-from dynamo_ray.crdt.logic.value import Entry, Kind
+from dynamo_ray.crdt.payloads import unpacked
 from dynamo_ray.errors import BadRequestError, ValueTooLargeError, WrongTypeError
 
 INTEGERS = range(-(2**63), 2**64)
 _NESTED = list, tuple, dict
 _SIZED = list, tuple, dict, str, bytes, bytearray, memoryview, set, frozenset
 TOO_MANY = f"one call can add at most {BLOCK:,} items; use a key per item"
-
-
-def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | bool | None:
-    """Decode the value of a shared set, dict or flag into a frozenset, dict or bool.
-
-    `value` comes from `get`, `scan`, a dump or `read_dataset`. Returns None if it is a plain value.
-    """
-    if value is None or not is_shared(value):
-        return None
-    decoded = decode(value)
-    match shown_kind(decoded):
-        case Kind.SET:
-            return items_in(decoded.entries(), None)
-        case Kind.DICT:
-            return dict_of(decoded.entries())
-        case Kind.FLAG:
-            return FLAG in decoded.entries()
-
-
-def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
-    try:
-        return {name: _unpacked(field) for name, field in fields_in(entries).items()}
-    except (ValueError, TypeError):
-        raise WrongTypeError(DAMAGED) from None
 
 
 def checked_items(*iterables: Iterable[Any]) -> list[Item]:
@@ -139,14 +113,10 @@ def _packed(name: str, value: Any) -> Field:
         return frozenset(checked_items(value))
     try:
         packed = bytes(msgpack.packb(value))
-        _unpacked(packed)  # a dict with tuples as keys can be packed, but would break every read
+        unpacked(packed)  # a dict with tuples as keys can be packed, but would break every read
     except (TypeError, ValueError, OverflowError) as error:
         raise WrongTypeError(
             f"the value for {name!r} cannot be stored in a shared dict ({error}); use a set, or"
             " None, bool, int, float, str, bytes and lists and dicts of these"
         ) from None
     return packed
-
-
-def _unpacked(field: Field) -> Any:
-    return msgpack.unpackb(field, strict_map_key=False) if isinstance(field, bytes) else field

@@ -9,7 +9,7 @@ Bounds and numbers are ascending, and each is stored as the difference from the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, chain
 from operator import sub
 from typing import Any
@@ -18,7 +18,7 @@ import msgpack
 
 from dynamo_ray.crdt.logic.entries import are_valid
 from dynamo_ray.crdt.logic.header import BODY_AT, FORMAT, FORMAT_AT, KIND_AT, header, is_shared
-from dynamo_ray.crdt.logic.value import Kind, Part, Value, merge
+from dynamo_ray.crdt.logic.value import Kind, Part, Value
 from dynamo_ray.errors import WrongTypeError
 
 DAMAGED = (
@@ -83,11 +83,6 @@ def _are_differences(numbers: Sequence[Any]) -> bool:
     # The sum is an int only if all numbers are.
     total = sum(numbers)
     return type(total) is int and total < 2**64 and min(numbers, default=0) >= 0
-
-
-def merged_payload(payloads: Iterable[bytes]) -> bytes:
-    """Merge the siblings of a shared value into one payload, which is valid under any key."""
-    return encode(merge(map(decode, payloads)))
 
 
 def _differences(ascending: Sequence[int]) -> list[int]:

@@ -15,14 +15,16 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
-from dynamo_ray.client.arguments import put_row
-from dynamo_ray.client.results import CONCURRENT, Found, state_of
+from dynamo_ray.client.arguments import Row, put_row
+from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
 from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
@@ -31,6 +33,7 @@ from dynamo_ray.core.versions.version import State, Version
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.crdt.contents import TOO_MANY
 from dynamo_ray.crdt.encoding import decode, encode
+from dynamo_ray.crdt.guard import OpenedKeys
 from dynamo_ray.crdt.logic import policy
 from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.entries import Edit, names_to_remove, shown_kind
@@ -49,9 +52,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 
-if TYPE_CHECKING:
-    from dynamo_ray.client.async_client import AsyncClient
-
+Seconds = float | None
 TRIES = 12
 PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
@@ -60,10 +61,39 @@ NOT_RENEWED = "the change was written, but the rest of the shared value may expi
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
 
 
+class Changes(Protocol):
+    async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]: ...
+
+
+class RawClient(Protocol):
+    """The part of AsyncClient, without a codec, that shared values use."""
+
+    _shared: SharedSession
+    _opened: OpenedKeys
+
+    @property
+    def _changes(self) -> Changes: ...
+    @property
+    def session(self) -> Session: ...
+    @property
+    def timeout_s(self) -> float: ...
+    async def get(self, key: bytes, *, timeout_s: float | None = None) -> Found: ...
+    async def put(
+        self, key: bytes, value: bytes, context: bytes, *, ttl_s: Seconds, timeout_s: Seconds
+    ) -> Written: ...
+    async def _write_back(
+        self, key: bytes, value: bytes, found: Found, budget: TimeBudget, ttl_s: Seconds, /
+    ) -> Written: ...
+    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget, /) -> Written: ...
+    async def _delete_unchecked(self, key: bytes, context: bytes) -> None: ...
+    async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock: ...
+    def _change_terms(self) -> tuple[Hashable, float | None, float]: ...
+
+
 class CrdtKey(NamedTuple):
     """The key of a shared value of one kind, as used through one client."""
 
-    client: AsyncClient
+    client: RawClient
     key: bytes
     kind: Kind
     ttl_s: float | None

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sized
 from decimal import Decimal
 from hashlib import blake2b
 from operator import index
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo_ray.client.arguments import Key, key_bytes, types_of
 from dynamo_ray.client.bounds import check_length, read_into, text_bytes
@@ -35,11 +35,8 @@ from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_INDEX_BYTES
 from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, AddKeys, KeysAdded
 from dynamo_ray.first_seen.logic.segments import digests_that_fit
 from dynamo_ray.first_seen.ray_task import current_run, warn
-from dynamo_ray.first_seen.stored_sets import StoredSet
+from dynamo_ray.first_seen.stored_sets import RawExactKeys, StoredSet
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.client.exact.api import AsyncExactKeys
 
 TIME_OUTS = 5  # how many default time-outs a request may take, with its retries
 PAUSE_S = 0.05
@@ -173,7 +170,7 @@ class SeenSet:
     """The requests of one call on a named set. `budget` is the call's overall time limit."""
 
     def __init__(
-        self, exact: AsyncExactKeys, session: Session, name: bytes, budget: TimeBudget
+        self, exact: RawExactKeys, session: Session, name: bytes, budget: TimeBudget
     ) -> None:
         if (excess := len(ID_PREFIX + name) - session.settings.limits.key_bytes) > 0:
             raise BadRequestError(

@@ -7,11 +7,11 @@ log, and the mark last. So a log with claims is always either named by the id or
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from dynamo_ray.client.results import ExactFound
+from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.errors import BadRequestError, ConditionFailedError
@@ -28,9 +28,6 @@ from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT, segment_key
 from dynamo_ray.first_seen.ray_task import warn
 from dynamo_ray.process import runtime
 
-if TYPE_CHECKING:
-    from dynamo_ray.client.exact.api import AsyncExactKeys
-
 DELETE_KEYS = 1000
 ROLLED_BACK = (
     "first_seen's set {!r} lacks some claims since a restore or `repair accept-loss`, so their"
@@ -38,8 +35,25 @@ ROLLED_BACK = (
 )
 
 
+class RawExactKeys(Protocol):
+    """The part of AsyncExactKeys, without a codec, that `first_seen` uses."""
+
+    async def get(self, key: bytes, *, timeout_s: float | None) -> ExactFound: ...
+    async def put(
+        self, key: bytes, value: bytes, *, if_version: int = ..., timeout_s: float | None = None
+    ) -> ExactWritten: ...
+    async def delete(
+        self, key: bytes, *, if_version: int = ..., timeout_s: float | None = None
+    ) -> object: ...
+    async def delete_many(self, keys: list[bytes]) -> object: ...
+    def keys(
+        self, prefix: bytes, *, after: bytes | None, limit: int, timeout_s: float | None
+    ) -> AsyncIterable[bytes]: ...
+    def _with_timeout(self, timeout_s: float | None) -> RawExactKeys: ...
+
+
 class StoredSet:
-    def __init__(self, exact: AsyncExactKeys, name: bytes, budget: TimeBudget) -> None:
+    def __init__(self, exact: RawExactKeys, name: bytes, budget: TimeBudget) -> None:
         self._exact, self._name, self._budget = exact, name, budget
         self._id_key, self._logs = keys.ID_PREFIX + name, keys.logs_of(name)
 

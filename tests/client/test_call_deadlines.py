@@ -92,8 +92,8 @@ def hold(lock: Any) -> Any:
 
 
 def test_every_client_method_is_covered() -> None:
-    names = {name for name in vars(dynamo_ray.Client) if not name.startswith("_")} - NO_CALLS
-    exact = {f"exact.{name}" for name in vars(ExactKeys) if not name.startswith("_")}
+    names = {name for name in dir(dynamo_ray.Client) if not name.startswith("_")} - NO_CALLS
+    exact = {f"exact.{name}" for name in dir(ExactKeys) if not name.startswith("_")}
     assert names | exact == CALLS.keys()
 
 

@@ -23,10 +23,10 @@ from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import VersionBody, mint, retry_context
 from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-from dynamo_ray.crdt.contents import shared_contents
 from dynamo_ray.crdt.key import CrdtKey
 from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
+from dynamo_ray.crdt.payloads import shared_contents
 
 KEY, SEAL = b"key", bytes(CLOCK_AT)
 NODES = range(3)

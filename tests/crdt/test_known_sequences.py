@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from dynamo_ray.crdt.contents import shared_contents
-from dynamo_ray.crdt.encoding import merged_payload
 from dynamo_ray.crdt.logic import policy
+from dynamo_ray.crdt.payloads import merged_payload, shared_contents
 from tests.crdt.model import Call, Copies
 
 

@@ -10,11 +10,11 @@ import msgpack
 import pytest
 
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.crdt.contents import shared_contents
-from dynamo_ray.crdt.encoding import DAMAGED, decode, encode, merged_payload
+from dynamo_ray.crdt.encoding import DAMAGED, decode, encode
 from dynamo_ray.crdt.logic.header import BODY_AT, FORMAT_AT, KIND_AT, header
 from dynamo_ray.crdt.logic.names import BLOCK, union
 from dynamo_ray.crdt.logic.value import Kind, Part, Value, addition, merge, removal
+from dynamo_ray.crdt.payloads import merged_payload, shared_contents
 from dynamo_ray.errors import WrongTypeError
 
 CASES = 300

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Literal, Unpack, overload
 
+from dynamo_ray.client.add_ons import ClientAddOns
 from dynamo_ray.client.arguments import (
     K,
     Key,
@@ -31,7 +32,7 @@ from dynamo_ray.client.blocking.background import (
 from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.blocking.exact import ExactKeys
-from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.blocking.methods import documented_like, wraps_async
 from dynamo_ray.client.coding import BYTES, coding_of
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
@@ -50,7 +51,6 @@ from dynamo_ray.client.tracing.requests import check_trace
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.client.update_queue import SyncUpdateLock
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
 from dynamo_ray.errors import (
     ClosedError,
     InvalidContextError,
@@ -147,7 +147,7 @@ class _Shared:
 
 
 @with_old_names("ask")
-class Client(BlockingMethods, Generic[V]):
+class Client(ClientAddOns, Generic[V]):
     """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:
@@ -299,18 +299,6 @@ class Client(BlockingMethods, Generic[V]):
     @wraps_async(AsyncClient._ask)
     def _ask(self, kind: int, fields: Sequence[Any]) -> Any:
         return self._call("_ask", kind, fields)
-
-    @documented_like(AsyncClient.shared_set)
-    def shared_set(self, key: Key, *, ttl_s: float | None = None) -> SharedSet:
-        return SharedSet(self._raw, key, ttl_s)
-
-    @documented_like(AsyncClient.shared_dict)
-    def shared_dict(self, key: Key, *, ttl_s: float | None = None) -> SharedDict:
-        return SharedDict(self._raw, key, ttl_s)
-
-    @documented_like(AsyncClient.shared_flag)
-    def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> SharedFlag:
-        return SharedFlag(self._raw, key, ttl_s)
 
     @property
     def exact(self) -> ExactKeys[V]:

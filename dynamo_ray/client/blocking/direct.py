@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from _queue import SimpleQueue  # unlike `queue`, not patched by gevent
-from collections.abc import Mapping, Set
+from collections.abc import Container, Mapping, Set
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
@@ -17,7 +17,6 @@ from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.single_requests import SingleRequests
-from dynamo_ray.crdt.guard import OpenedKeys
 from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
@@ -43,7 +42,7 @@ class DirectCalls:
         requests: SingleRequests,
         options: tuple[BatchOptions, BatchOptions],
         resolver: Resolver | None,
-        opened: OpenedKeys,
+        opened: Container[bytes],
         background: BackgroundLoop,
         user: User,
     ) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, overload
 
+from dynamo_ray.client.add_ons import ExactAddOns
 from dynamo_ray.client.arguments import K, Key, items_of, read_keys
 from dynamo_ray.client.blocking.background import detach_call
-from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.blocking.methods import documented_like, wraps_async
 from dynamo_ray.client.coding import BYTES
 from dynamo_ray.client.exact.api import AsyncExactKeys, wait_limit_of
 from dynamo_ray.client.exact.locks import Lock
@@ -21,7 +22,6 @@ from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import SyncUpdateLock
-from dynamo_ray.first_seen.client import prepare_call
 from dynamo_ray.resolvers import V
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
-class ExactKeys(BlockingMethods, Generic[V]):
+class ExactKeys(ExactAddOns, Generic[V]):
     """The API for exact (linearizable) keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a
@@ -141,23 +141,6 @@ class ExactKeys(BlockingMethods, Generic[V]):
     @documented_like(AsyncExactKeys.lock)
     def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:
         return Lock(self._client._raw.exact, key, ttl_s, wait_s)
-
-    @documented_like(AsyncExactKeys.first_seen)
-    def first_seen(
-        self,
-        keys: Iterable[Key | int],
-        *,
-        name: Key = "default",
-        call_id: Key | None = None,
-        timeout_s: float | None = None,
-    ) -> list[bool]:
-        call = prepare_call(keys, name, call_id)
-        flags: list[bool] = self._run(lambda exact: exact._first_seen(call, timeout_s), timeout_s)
-        return flags
-
-    @wraps_async(AsyncExactKeys.forget_seen)
-    def forget_seen(self, name: Key = "default", **options: Any) -> Any:
-        return self._call("forget_seen", name, **options)
 
     @documented_like(AsyncExactKeys.keys)
     def keys(

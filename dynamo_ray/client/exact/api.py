@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, Literal, NamedTuple, Unpack, overload
 
+from dynamo_ray.client.add_ons import AsyncExactAddOns
 from dynamo_ray.client.arguments import (
     K,
     Key,
@@ -54,7 +55,6 @@ from dynamo_ray.errors import (
     UnavailableError,
     shown,
 )
-from dynamo_ray.first_seen.client import Call, SeenSet, checked_text, prepare_call
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import V
 
@@ -89,7 +89,7 @@ class Writes(NamedTuple):
 
 
 @with_old_names("begin_update", "more_keys", "more_rows", "write_back")
-class AsyncExactKeys(Generic[V]):
+class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
     """The API for exact (linearizable) keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a
@@ -105,6 +105,9 @@ class AsyncExactKeys(Generic[V]):
     def _raw(self: AsyncExactKeys[Any]) -> AsyncExactKeys:
         """The same keys without the codec."""
         return self if self._coding is BYTES else AsyncExactKeys(self._prepare)
+
+    def _with_timeout(self, timeout_s: float | None) -> AsyncExactKeys[V]:
+        return AsyncExactKeys(lambda _: self._prepare(timeout_s), self._coding)
 
     # ---- one key
 
@@ -381,48 +384,6 @@ class AsyncExactKeys(Generic[V]):
         return outcomes_of(valid, results, lambda some: map(sum_of, some), invalid | unusable)
 
     # ---- prefix queries
-
-    async def first_seen(
-        self,
-        keys: Iterable[Key | int],
-        *,
-        name: Key = "default",
-        call_id: Key | None = None,
-        timeout_s: float | None = None,
-    ) -> list[bool]:
-        """Add `keys` to the set `name`. Return, in order, whether this call was the first for each.
-
-        Of all calls that name a key, exactly one gets True, for the key's first occurrence. Keys
-        are str, bytes or int of any length. A Ray task that is run again gets True for the same
-        keys as its earlier run. So do all calls that pass the same `call_id`.
-
-        Raises the errors of `put`. A call that fails may have claimed some keys. If this client
-        repeats it with the same keys, it gets True for these too.
-        """
-        return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)
-
-    async def _first_seen(self, call: Call, timeout_s: float | None) -> list[bool]:
-        shared, in_flight, options = self._prepare(timeout_s)
-        if not call.digests:
-            return []
-        budget = TimeBudget.of(shared.traffic.overall_s(options.timeout_s))
-        call = shared.unfinished_claims.resume(call)
-        try:
-            with in_flight:
-                seen = SeenSet(self._raw, shared.session, call.name, budget)
-                return await seen.first_seen(call, options.timeout_s)
-        except BaseException:
-            shared.unfinished_claims.remember(call)
-            raise
-
-    async def forget_seen(self, name: Key = "default", *, timeout_s: float | None = None) -> None:
-        """Empty a set of `first_seen`, and free its memory. `timeout_s` applies to each request.
-
-        Raises the errors of `put`. After an error, repeat the call.
-        """
-        shared, _, _ = self._prepare(timeout_s)
-        exact = AsyncExactKeys(lambda _: self._prepare(timeout_s))
-        await SeenSet(exact, shared.session, checked_text("name", name), TimeBudget(None)).forget()
 
     def keys(
         self,

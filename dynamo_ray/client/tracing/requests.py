@@ -60,7 +60,7 @@ class TracedSession(SharedSession):
         self.session, self.loop, self.on_trace = shared.session, shared.loop, on_trace
         session = cast("Session", _RecordingSession(shared.session, on_trace))
         self.traffic = traffic = FlowControl(session, shared.loop)
-        self.unfinished_claims = shared.unfinished_claims
+        self.add_on_state = shared.add_on_state
         self.puts, self.gets = _Puts(traffic), _Gets(traffic)
         self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Hashable
+from typing import Any
 from weakref import WeakValueDictionary
 
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
@@ -19,7 +20,6 @@ from dynamo_ray.client.transport.operations import GetOperations, PutOperations
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock, UpdateQueue
-from dynamo_ray.first_seen.client import Unfinished
 
 
 class SharedSession:
@@ -34,7 +34,7 @@ class SharedSession:
         self.exact_gets = ExactGets(self.traffic)
         self.single_requests = SingleRequests(self.traffic, self.puts, self.gets, self.exact_gets)
         self.turns = UpdateQueue(self.loop)
-        self.unfinished_claims = Unfinished()
+        self.add_on_state: dict[type, Any] = {}  # each object under its class
         self.exact_writes = ExactWrites(self.traffic)
         self.exact_locks = UpdateQueue(self.loop)
         self.waits = SessionWaits(session, self.exact_gets)

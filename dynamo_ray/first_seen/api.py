@@ -1,0 +1,84 @@
+"""The methods `first_seen` and `forget_seen` of `client.exact`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from dynamo_ray.client.arguments import Key
+from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.shared_sessions import SharedSession
+from dynamo_ray.first_seen.client import Call, SeenSet, Unfinished, checked_text, prepare_call
+from dynamo_ray.first_seen.stored_sets import RawExactKeys
+
+
+class AsyncFirstSeen:
+    _prepare: Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
+
+    @property
+    def _raw(self) -> RawExactKeys:
+        raise NotImplementedError
+
+    async def first_seen(
+        self,
+        keys: Iterable[Key | int],
+        *,
+        name: Key = "default",
+        call_id: Key | None = None,
+        timeout_s: float | None = None,
+    ) -> list[bool]:
+        """Add `keys` to the set `name`. Return, in order, whether this call was the first for each.
+
+        Of all calls that name a key, exactly one gets True, for the key's first occurrence. Keys
+        are str, bytes or int of any length. A Ray task that is run again gets True for the same
+        keys as its earlier run. So do all calls that pass the same `call_id`.
+
+        Raises the errors of `put`. A call that fails may have added some keys. If this client
+        repeats it with the same keys, it gets True for these too.
+        """
+        return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)
+
+    async def _first_seen(self, call: Call, timeout_s: float | None) -> list[bool]:
+        shared, in_flight, options = self._prepare(timeout_s)
+        if not call.digests:
+            return []
+        budget = TimeBudget.of(shared.traffic.overall_s(options.timeout_s))
+        unfinished = shared.add_on_state.setdefault(Unfinished, Unfinished())
+        call = unfinished.resume(call)
+        try:
+            with in_flight:
+                seen = SeenSet(self._raw, shared.session, call.name, budget)
+                return await seen.first_seen(call, options.timeout_s)
+        except BaseException:
+            unfinished.remember(call)
+            raise
+
+    async def forget_seen(self, name: Key = "default", *, timeout_s: float | None = None) -> None:
+        """Empty a set of `first_seen`, and free its memory. `timeout_s` applies to each request.
+
+        Raises the errors of `put`. After an error, repeat the call.
+        """
+        shared, _, _ = self._prepare(timeout_s)
+        exact = self._raw._with_timeout(timeout_s)
+        await SeenSet(exact, shared.session, checked_text("name", name), TimeBudget(None)).forget()
+
+
+class FirstSeen(BlockingMethods):
+    @documented_like(AsyncFirstSeen.first_seen)
+    def first_seen(
+        self,
+        keys: Iterable[Key | int],
+        *,
+        name: Key = "default",
+        call_id: Key | None = None,
+        timeout_s: float | None = None,
+    ) -> list[bool]:
+        call = prepare_call(keys, name, call_id)
+        flags: list[bool] = self._run(lambda exact: exact._first_seen(call, timeout_s), timeout_s)
+        return flags
+
+    @wraps_async(AsyncFirstSeen.forget_seen)
+    def forget_seen(self, name: Key = "default", **options: Any) -> Any:
+        return self._call("forget_seen", name, **options)
