@@ -25,7 +25,7 @@ from benchmarks.served import Served
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import parse_address
-from dynamo_ray.cluster.lifecycle import Cluster
+from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.wire.keys import client_credentials
 
 

@@ -16,11 +16,19 @@ with silent_interrupt():
 
     import typer
 
-    from . import render
-    from .bulk import commands
-    from .cluster import clusters, deleting, lifecycle, redis_port, settings, upgrade
-    from .demo import commands as demo
-    from .demo import simulate
+    from . import render, version
+    from .bulk import dump, load
+    from .cluster import (
+        delete_cluster,
+        list_clusters,
+        redis_port,
+        restart,
+        settings,
+        start,
+        stop,
+        upgrade,
+    )
+    from .demo import demo, sim
     from .exits import Exit, ExitStatus, exit_status_of
     from .help import (
         BACKUPS,
@@ -33,13 +41,12 @@ with silent_interrupt():
         PARTITIONS,
         Group,
     )
-    from .keys import commands as keys
-    from .keys import exact, locks, prefixes
+    from .keys import delete, exact, get, list_keys, lock, put, where
     from .monitor import logs, metrics, staleness, status, top, ui
-    from .nodes import changes, coordinators, rings, snapshots
+    from .nodes import coordinator, node, ring
     from .options import command, group, remember_target
     from .render import log, show
-    from .repair import backup, directories, repair
+    from .repair import backup, directories, repair, verify
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
 
@@ -60,10 +67,10 @@ def _application() -> typer.Typer:
 
 
 def _add_commands(application: typer.Typer) -> None:
-    def add_group(panel: str, name: str, help: str = "", **functions: Any) -> Any:
+    def add_group(panel: str, name: str, help: str, *functions: Any, **renamed: Any) -> Any:
         inner = typer.Typer(cls=Group, no_args_is_help=True, help=help) if help else typer.Typer()
-        for function_name, function in functions.items():
-            command(inner, function_name.replace("_", "-"))(function)
+        for word, function in ({one.__name__: one for one in functions} | renamed).items():
+            command(inner, word.replace("_", "-"))(function)
         application.add_typer(inner, name=name, rich_help_panel=panel)
         return inner
 
@@ -71,42 +78,21 @@ def _add_commands(application: typer.Typer) -> None:
         for function in functions:
             command(application, rich_help_panel=panel)(function)
 
-    add(CLUSTERS, lifecycle.start, lifecycle.stop, clusters.clusters, deleting.delete_cluster)
-    add(CLUSTERS, settings.settings, settings.restart, upgrade.upgrade, redis_port.redis)
+    add(CLUSTERS, start.start, stop.stop, list_clusters.clusters, delete_cluster.delete_cluster)
+    add(CLUSTERS, settings.settings, restart.restart, upgrade.upgrade, redis_port.redis)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
-    add_group(
-        MEMBERS,
-        "node",
-        "Add, drain, remove, replace, kill or snapshot storage nodes.",
-        add=changes.add,
-        drain=changes.drain,
-        remove=changes.remove,
-        replace=changes.replace,
-        kill=lifecycle.kill,
-        snapshot=snapshots.snapshot,
-    )
+    about = "Add, drain, remove, replace, kill or snapshot storage nodes."
+    changes = node.add, node.drain, node.remove, node.replace
+    add_group(MEMBERS, "node", about, *changes, node.kill, node.snapshot)
     about = "Change the number of coordinators."
-    add_group(MEMBERS, "coordinator", about, scale=coordinators.scale)
-    ring = add_group(
-        PARTITIONS, "ring", plan=rings.plan, commit=changes.commit, transfers=changes.transfers
-    )
-    group(ring, rings.ring)
-    add(PARTITIONS, status.where, repair.verify)
+    add_group(MEMBERS, "coordinator", about, coordinator.scale)
+    group(add_group(PARTITIONS, "ring", "", ring.plan, ring.commit, ring.transfers), ring.ring)
+    add(PARTITIONS, where.where, verify.verify)
+    about = "Compare replicas and repair their differences."
+    add_group(PARTITIONS, "repair", about, repair.run, repair.status, repair.accept_loss)
+    about = "Inspect, verify or repair the data directories of stopped nodes."
     add_group(
-        PARTITIONS,
-        "repair",
-        "Compare replicas and repair their differences.",
-        run=repair.repair_run,
-        status=repair.repair_status,
-        accept_loss=repair.accept_loss,
-    )
-    add_group(
-        DIRECTORIES,
-        "data",
-        "Inspect, verify or repair the data directories of stopped nodes.",
-        inspect=directories.inspect,
-        verify=directories.verify,
-        repair=directories.repair,
+        DIRECTORIES, "data", about, directories.inspect, directories.verify, directories.repair
     )
     add_group(
         BACKUPS,
@@ -117,11 +103,11 @@ def _add_commands(application: typer.Typer) -> None:
         verify=backup.verify,
         restore=backup.restore,
     )
-    add(KEYS, keys.get, keys.put, keys.delete, prefixes.keys, exact.add)
-    add(KEYS, exact.renew, exact.wait, locks.lock, commands.load, commands.dump)
-    add(DEMO, demo.demo, status.version)
+    add(KEYS, get.get, put.put, delete.delete, list_keys.keys, exact.add)
+    add(KEYS, exact.renew, exact.wait, lock.lock, load.load, dump.dump)
+    add(DEMO, demo.demo, version.version)
     about = "Test a simulated cluster under injected faults."
-    add_group(DEMO, "sim", about, run=simulate.run, soak=simulate.soak)
+    add_group(DEMO, "sim", about, sim.run, sim.soak)
 
 
 def _show_version() -> None:
@@ -141,12 +127,12 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
         keep_quiet()
         _application()(args, prog_name="dynamo-ray")
-    except SystemExit as stop:
-        if stop.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
+    except SystemExit as ending:
+        if ending.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
             _report_error(KeyboardInterrupt())
-        elif usage_error := getattr(stop.__context__, "format_message", None):  # Typer showed it
+        elif usage_error := getattr(ending.__context__, "format_message", None):  # Typer showed it
             _show_as_json(ExitStatus(Exit.USAGE, usage_error()))
-        _exit(stop.code)
+        _exit(ending.code)
     except BaseException as error:
         _exit(_report_error(error))
     _exit(Exit.OK)

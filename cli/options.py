@@ -54,7 +54,7 @@ def running_clusters(incomplete: str) -> list[str]:
 
 
 def known_clusters(incomplete: str) -> list[str]:
-    from dynamo_ray.profiles.files import known_clusters as known
+    from dynamo_ray.profiles.lookup import known_clusters as known
 
     return [name for name in known() if name.startswith(incomplete)]
 
@@ -129,7 +129,10 @@ IF_VERSION = option(
     max=2**63 - 1,
     rich_help_panel=EXACT_KEYS,
 )
+NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_clusters)
 JSON = flag("Print the result as JSON.", "--json")
+NO_KEY = "missing KEY; specify a key, or --prefix TEXT for all keys that begin with TEXT"
+ONE_KEY = argument("The key, as text.", metavar="KEY", empty=True)
 Key = Annotated[
     str,
     typer.Argument(metavar="KEY", help="The key, as text."),

@@ -13,14 +13,14 @@ from typing import Any
 
 # (old package, new package): the modules or packages that moved, as "name" or "old:new".
 _MOVES = {
-    ("", ""): "watch:monitor",
+    ("", ""): "config:profiles watch:monitor",
     ("", "admin"): "survey:status",
     ("", "client"): "found:results",
     ("", "client.blocking"): "blocking:client",
     ("", "cluster"): "changing:node_changes connecting tables:datasets",
     ("", "process"): "forks green lazily:lazy_imports machine:memory runtime subprocesses"
     " worker_thread",
-    ("", "profiles"): "config:files restarts",
+    ("", "profiles"): "restarts",
     ("", "ray_compat"): "ray_internals ray_options",
     ("", "sim"): "virtual",
     ("actors", "actors"): "doors:ray_channels fitting:tls_preflight installed:release_check"
@@ -34,12 +34,14 @@ _MOVES = {
     ("cli", "cli"): "reach:connect",
     ("cli", "cli.bulk"): "compression csv_dump csv_rows distinct hive_partitions inputs items"
     " json_rows parquet_int128 parquet_rows part_files text_files typed_json",
-    ("cli", "cli.cluster"): "clusters deleting redis_port setting_values settings"
+    ("cli", "cli.cluster"): "clusters:list_clusters deleting:delete_cluster"
+    " redis_port setting_values settings"
     " shape:start_options upgrade",
-    ("cli", "cli.demo"): "broadcast:demo_page simulate story:demo_steps",
-    ("cli", "cli.keys"): "contents exact locks object_text prefixes scans shared trace",
-    ("cli", "cli.monitor"): "fast_path_share logs metrics screen staleness status top ui",
-    ("cli", "cli.nodes"): "changes coordinators rings",
+    ("cli", "cli.demo"): "broadcast:demo_page fast_path_share simulate:sim story:demo_steps",
+    ("cli", "cli.keys"): "contents:put exact locks:lock object_text prefixes:list_keys"
+    " scans:get shared trace",
+    ("cli", "cli.monitor"): "logs metrics screen staleness status top ui",
+    ("cli", "cli.nodes"): "changes coordinators:coordinator rings:ring",
     ("cli", "cli.repair"): "backup copies:repair directories",
     ("cli", "rows"): "parquet_metadata parquet_times:times parquet_values:column_reader",
     ("client", ""): "crdt",

@@ -13,7 +13,7 @@ from ..options import JSON, Change, Target, flag, option
 from .start_options import port_from
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.lifecycle import Cluster
+    from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.redis.admin.status import RedisStatus
 
 NO_SCRIPTS = (
@@ -38,7 +38,7 @@ def redis(
     """
     from dynamo_ray.redis.admin.urls import status_and_token
 
-    from .lifecycle import attached  # avoids an import cycle
+    from ..attach import attached
 
     if url and (port or as_json):
         raise UsageError("--url cannot be combined with --port or --json; run it by itself")

@@ -13,7 +13,7 @@ from ..options import option
 from .start_options import StartFlags
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.directory import StartArguments
+    from dynamo_ray.cluster.start_arguments import StartArguments
 
 
 def setting_names(incomplete: str) -> list[str]:

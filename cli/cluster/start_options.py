@@ -10,7 +10,7 @@ from ..exits import UsageError
 from ..options import flag, option
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.directory import StartArguments
+    from dynamo_ray.cluster.start_arguments import StartArguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class StartFlags:
     )
 
     def arguments(self) -> StartArguments:
-        from dynamo_ray.cluster.directory import StartArguments
+        from dynamo_ray.cluster.start_arguments import StartArguments
 
         names = ("n", "r", "w", "partitions", "durability")
         values = {name: getattr(self, name) for name in names}
@@ -107,7 +107,7 @@ class StartFlags:
 
 
 def _following_from(text: str | None) -> float | None:
-    from dynamo_ray.cluster.directory import plain_following
+    from dynamo_ray.cluster.start_arguments import plain_following
 
     if text is None:
         return None

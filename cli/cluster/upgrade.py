@@ -6,10 +6,10 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from .. import render
+from ..attach import attached
 from ..confirm import confirmed
 from ..exits import CommandError, Exit
 from ..options import JSON, Change, Target, flag, option
-from .lifecycle import attached
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.upgrading import Upgrade

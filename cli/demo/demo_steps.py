@@ -24,8 +24,8 @@ from dynamo_ray.client.bulk_write import Refusal
 from .. import render
 from ..bulk.inputs import FolderSource
 from ..bulk.items import SizeLimits
-from ..monitor.fast_path_share import put_counts
-from ..monitor.status import WHERE
+from ..keys.where import WHERE
+from .fast_path_share import put_counts
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status

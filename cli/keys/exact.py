@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated, Any
@@ -175,60 +173,6 @@ async def wait(
         render.show_json(found_as_json(key_bytes(key), found))
     else:
         render.show(str(found.version))
-
-
-class ExactWriter:
-    """An adapter that gives `load` the `put_many` method of a client, but writes exact keys."""
-
-    def __init__(self, client: AsyncClient, if_absent: bool) -> None:
-        self._client, self._if_absent = client, if_absent
-
-    async def put_many(
-        self,
-        items: Mapping[bytes, bytes],
-        *,
-        contexts: Mapping[bytes, bytes],
-        ttl_s: float | None,
-        timeout_s: float | None,
-        expiries_ms: Mapping[bytes, int] | None = None,
-        **_: Any,
-    ) -> None:
-        """Write the items as exact keys. Raises BatchError if some of them fail."""
-        # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
-        from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
-
-        failures: dict[Any, Any] = {
-            key: BadRequestError(
-                "the dump has several concurrent values for this key, but an exact key can hold "
-                "only one; load the dump without --exact to keep them all"
-            )
-            for key in contexts
-        }
-        expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
-        expiring = [key for key in items if key in expiries and key not in failures]
-        options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
-        now_s = time.time()
-        left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
-        # A Redis client may have set a longer lifetime than a put accepts.
-        left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
-        puts = [
-            self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
-            for key in expiring
-        ]
-        others: dict[str | bytes, bytes]
-        others = {key: items[key] for key in items if key not in expiries and key not in failures}
-        many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
-        # Each expiring value needs its own put for its TTL. The client still batches these puts.
-        results = await asyncio.gather(many, *puts, return_exceptions=True)
-        for key, result in zip([None, *expiring], results, strict=True):
-            if isinstance(result, BatchError):
-                failures |= result.failures
-            elif isinstance(result, DynamoError) and key is not None:
-                failures[key] = result
-            elif isinstance(result, BaseException):
-                raise result
-        if failures:
-            raise BatchError(failures)
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from .. import render
-from ..cluster.lifecycle import connect_ray
+from ..attach import connect_ray
 from ..connect import name_of
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, Target
@@ -55,7 +55,8 @@ def logs(
 
 def _collect(name: str, member: str) -> Logs:
     from dynamo_ray.cluster.logs import local_logs, logs_through_ray
-    from dynamo_ray.profiles.files import load_profile, missing
+    from dynamo_ray.profiles.files import load_profile
+    from dynamo_ray.profiles.lookup import missing
 
     profile = load_profile(name)
     if profile and profile.ray.get("started_here"):

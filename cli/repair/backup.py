@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from .. import render
-from ..cluster.lifecycle import NAME, check_identity, connect_ray
+from ..attach import internals_of
 from ..confirm import UNCHANGED, confirmed
 from ..connect import connected, name_of
 from ..exits import CommandError, Exit
-from ..options import EMPTY, JSON, Change, Target, flag, key_bytes, option
+from ..options import EMPTY, JSON, NAME, Change, Target, flag, key_bytes, option
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
-    from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+    from dynamo_ray.admin.restore import RestoreResult
 
 OVERWRITING = (
     "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
@@ -192,17 +192,6 @@ async def restore(
     if prefix and not done.selected:
         text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
         raise CommandError(Exit.NOT_FOUND, f"{text}; check the prefix, or use another backup")
-
-
-def internals_of(name: str) -> ClusterInternals:
-    from dynamo_ray.cluster.lifecycle import internals
-    from dynamo_ray.profiles.files import load_profile
-
-    profile = load_profile(name)
-    address = connect_ray(profile)
-    found = internals(name, address)
-    check_identity(found.config, name, profile, address)
-    return found
 
 
 def _report(name: str, backup: Backup, done: RestoreResult) -> None:

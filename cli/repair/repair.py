@@ -1,34 +1,28 @@
-"""The `verify` and `repair` commands, which find and fix differences between replicas."""
+"""The `repair` commands, which make replicas equal and revive exact keys after a loss of data."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .. import render
-from ..cluster.lifecycle import NAME
+from ..attach import internals_of
 from ..confirm import confirmed
 from ..connect import Connection, connected, name_of
 from ..exits import CommandError, Exit, UsageError
-from ..options import JSON, Change, Target, option
-from .backup import internals_of
+from ..options import JSON, NAME, Change, Target, option
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.repair import RepairResult
     from dynamo_ray.admin.status import NodeStatus
-    from dynamo_ray.admin.verify import Difference, VerifyResult
-    from dynamo_ray.admin.votes import VoteComparison
 
-EXAMPLES_SHOWN = 3
 
 PARTITION = option(
     "Process only this partition. Use `dynamo-ray where KEY` to find it.", metavar="N", min=0
 )
 
 
-async def repair_run(
-    target: Target, partition: int | None = PARTITION, as_json: bool = JSON
-) -> None:
+async def run(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
     """Run anti-entropy repair on all replicas now, and wait until it has finished.
 
     Exits with code 9 if some replicas could not be compared.
@@ -40,7 +34,7 @@ async def repair_run(
         bar.at(done, f"{total - left:,} of {total:,} comparisons, {keys:,} keys exchanged")
 
     async with connected(target, members_only=True) as connection:
-        _check_partition(connection, partition)
+        check_partition(connection, partition)
         session, credentials = connection.client.session, connection.credentials
         with render.Progress("comparing", 1.0) as bar:
             done = await repair(session, credentials, partition, moved)
@@ -117,7 +111,7 @@ async def accept_loss(
         raise SystemExit(Exit.DEGRADED)
 
 
-async def repair_status(target: Target, as_json: bool = JSON) -> None:
+async def status(target: Target, as_json: bool = JSON) -> None:
     """Show the progress of replica repair (anti-entropy) on each node."""
     async with connected(target, members_only=True) as connection:
         status = await connection.status()
@@ -148,96 +142,7 @@ def _status_row(node: NodeStatus) -> tuple[str, ...]:
     )
 
 
-async def verify(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
-    """Compare the replicas of all keys, and show where they differ.
-
-    For exact keys, also checks that every owner is able to vote, and that a majority of owners
-    holds the same value. Exits with code 9 if a check fails or a replica cannot be read.
-    """
-    from dynamo_ray.admin.verify import verify as compare
-    from dynamo_ray.admin.votes import compare as compare_votes
-
-    def moved(done: int, total: int) -> None:
-        bar.at(done / total, f"{done:,} of {total:,} partitions")
-
-    partitions = None if partition is None else [partition]
-    async with connected(target, members_only=True) as connection:
-        _check_partition(connection, partition)
-        session, credentials = connection.client.session, connection.credentials
-        with render.Progress("verifying", 1.0) as bar:
-            found = await compare(session, credentials, partitions, moved)
-            votes = await compare_votes(session, credentials, partitions)
-    if as_json:
-        exact = votes.to_dict()
-        exact["examples"] = [render.named("key", key) for key in votes.examples]
-        render.show_json({**_verified_as_json(found), "exact": exact})
-    else:
-        _show_verified(found)
-        _show_votes(votes)
-    if not (found.are_equal and votes.is_whole):
-        raise SystemExit(Exit.DEGRADED)
-
-
-def _verified_as_json(found: VerifyResult) -> dict[str, Any]:
-    shown = found.to_dict()
-    for difference in shown["differences"]:
-        difference["examples"] = [render.named("key", key) for key in difference["examples"]]
-    return {"schema": "dynamo_ray.verify/1", **shown}
-
-
-def _show_verified(found: VerifyResult) -> None:
-    if found.differences:
-        heads = ("PARTITION", "KEYS DIFFER", "LACKING", "FOR EXAMPLE", *[""] * (EXAMPLES_SHOWN - 1))
-        rows = [_difference_row(one) for one in found.differences]
-        render.show_table(heads, rows, right=(0, 1), spare=range(len(heads) - 1, 2, -1))
-    differing = sum(one.keys for one in found.differences)
-    render.show(
-        f"{found.partitions:,} partitions compared: "
-        + (f"{differing:,} keys differ" if differing else "all copies that were read are equal")
-    )
-    for names, partitions in _by_owners(found.unread).items():
-        render.warn(f"{names} did not send their copies of {partitions:,} partitions")
-    for names, partitions in _by_owners(found.doubted).items():
-        render.warn(
-            f"{names} cannot prove that {partitions:,} partitions are complete; they are being "
-            "compared"
-        )
-    if found.differences:
-        render.log("`dynamo-ray repair run` compares and repairs them now", "dim")
-
-
-def _show_votes(votes: VoteComparison) -> None:
-    if votes.keys:
-        same = votes.keys - votes.split
-        render.show(f"{same:,} of {votes.keys:,} exact keys are the same at a majority of owners")
-    if votes.split:
-        examples = ", ".join(render.preview(key, 20) for key in votes.examples[:EXAMPLES_SHOWN])
-        render.warn(f"the others, for example {examples}, become the same at their next read")
-    for names, partitions in _by_owners(votes.lacking).items():
-        render.warn(f"{names} did not vote on exact keys of {partitions:,} partitions")
-    if votes.short:
-        render.warn(
-            f"exact keys of {len(votes.short):,} partitions can be neither read nor written"
-            ": too few of their owners vote"
-        )
-
-
-def _difference_row(one: Difference) -> tuple[str, ...]:
-    lacking = " ".join(f"{name}:{count:,}" for name, count in one.lacking.items() if count)
-    examples = [render.preview(key, 20) for key in one.examples[:EXAMPLES_SHOWN]]
-    examples += [""] * (EXAMPLES_SHOWN - len(examples))
-    return str(one.partition), f"{one.keys:,}", lacking or "-", *examples
-
-
-def _by_owners(where: dict[int, list[str]]) -> dict[str, int]:
-    counts: dict[str, int] = {}
-    for names in where.values():
-        text = " ".join(sorted(names))
-        counts[text] = counts.get(text, 0) + 1
-    return counts
-
-
-def _check_partition(connection: Connection, partition: int | None) -> None:
+def check_partition(connection: Connection, partition: int | None) -> None:
     q = connection.client.session.config.settings.partitions
     if partition is not None and partition >= q:
         raise UsageError(f"--partition must be between 0 and {q - 1}, not {partition}")

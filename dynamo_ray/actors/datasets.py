@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 import ray
 
-from dynamo_ray.actors.fleet import attach_ray
+from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure, wanted_address
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
 

@@ -23,11 +23,7 @@ import ray
 from dynamo_ray.actors import briefing, placement, pool_setting
 from dynamo_ray.actors.actor_stub import restartable
 from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
-from dynamo_ray.actors.ray_cluster import log_filter
-from dynamo_ray.actors.ray_cluster.attaching import attach_ray as attach_ray
-from dynamo_ray.actors.ray_cluster.attaching import detach_ray as detach_ray
-from dynamo_ray.actors.ray_cluster.attaching import is_attached as is_attached
-from dynamo_ray.actors.ray_cluster.attaching import ray_address as ray_address
+from dynamo_ray.actors.ray_cluster import attaching, log_filter
 from dynamo_ray.actors.ray_cluster.job_environment import create_actor
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
@@ -44,7 +40,6 @@ from dynamo_ray.errors import (
     ClusterNotFoundError,
     UnavailableError,
 )
-from dynamo_ray.ray_compat.ray_internals import temp_dir as temp_dir
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
@@ -209,7 +204,7 @@ def member_names(cluster: str, role: str) -> list[str]:
 
 
 def _members() -> list[list[str]]:
-    attach_ray()
+    attaching.attach_ray()
     named = ray.util.list_named_actors(all_namespaces=True)
     split = [one["name"].split("/") for one in named if one["namespace"] == NAMESPACE]
     return [parts for parts in split if len(parts) == 3]
@@ -236,7 +231,7 @@ def locate(cluster: str) -> ClusterInfo:
                 return ClusterInfo(config, view, data["secrets"], memory, encrypt, spread_dir)
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
-        f"{ray_address()}; start it, or check RAY_ADDRESS"
+        f"{attaching.ray_address()}; start it, or check RAY_ADDRESS"
     )
 
 

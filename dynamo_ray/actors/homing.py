@@ -25,6 +25,7 @@ from dynamo_ray.actors.relocation import SILENT_S
 from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.membership.pool import displaced, serving
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.ray_compat import ray_internals
 
 POLL_S = 10.0
 SAMPLE = 3
@@ -107,7 +108,7 @@ def _stranded(info: ClusterInfo) -> Iterator[Repair]:
         present = {one.name: one for one in placement.named_disks(info.spread_dir)}
         actors, alive = fleet.members(cluster, role), placement.alive_ids()
         for name in sorted(one for one in silent if homes[one] in present):
-            pinned = placement.ray_nodes_of(actors[name]) if name in actors else set()
+            pinned = ray_internals.ray_nodes_of(actors[name]) if name in actors else set()
             if pinned.isdisjoint(present[homes[name]].ray_nodes):
                 repair = Repair(name, partial(_restart, info, role, name))
                 # While Ray lists the old node, it may only be slow, and the new disk a copy.

@@ -42,7 +42,6 @@ from dynamo_ray.core.membership.machines import (
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, UnavailableError
 from dynamo_ray.ray_compat.ray_internals import FALLBACK_STRATEGY, draining_nodes, has
-from dynamo_ray.ray_compat.ray_internals import ray_nodes_of as ray_nodes_of
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"

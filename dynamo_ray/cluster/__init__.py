@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING
 from dynamo_ray.process.lazy_imports import names_from
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.lifecycle import Cluster, attach, client_at, scan, start, status
+    from dynamo_ray.cluster.by_address import client_at, scan, status
+    from dynamo_ray.cluster.handle import Cluster
+    from dynamo_ray.cluster.lifecycle import attach, start
     from dynamo_ray.errors import ClusterNotFoundError
 
 __all__ = [
@@ -17,4 +19,10 @@ __all__ = [
     "start",
     "status",
 ]
-__getattr__ = names_from(__name__, {"lifecycle": __all__})
+__getattr__ = names_from(
+    __name__,
+    {
+        "by_address": ["client_at", "scan", "status"],
+        "lifecycle": ["Cluster", "ClusterNotFoundError", "attach", "start"],
+    },
+)

@@ -50,11 +50,10 @@ from dynamo_ray.profiles.files import (
     check_name,
     existing_ray,
     found_before,
-    is_kept,
     load_profile,
-    missing,
     remember_found,
 )
+from dynamo_ray.profiles.lookup import is_kept, missing
 from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, TokenError
 from dynamo_ray.wire.keys import Credentials, client_credentials

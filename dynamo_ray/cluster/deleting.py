@@ -33,14 +33,9 @@ from dynamo_ray.errors import (
     DataDirectoryError,
     WrongTypeError,
 )
-from dynamo_ray.profiles.files import (
-    check_name,
-    data_dir_to_start,
-    forget,
-    is_held,
-    missing,
-    starting,
-)
+from dynamo_ray.profiles.files import check_name, forget
+from dynamo_ray.profiles.locks import is_held, starting
+from dynamo_ray.profiles.lookup import data_dir_to_start, missing
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
@@ -119,9 +114,10 @@ def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> Non
             f" {', '.join(stopped.machines)} and can be deleted only through Ray; give the address"
             " of the Ray cluster that has these machines, for example in RAY_ADDRESS"
         )
-    from dynamo_ray.actors import fleet, placement
+    from dynamo_ray.actors import placement
+    from dynamo_ray.actors.ray_cluster import attaching
 
-    fleet.attach_ray(ray_address)
+    attaching.attach_ray(ray_address)
     folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, placement.do_on
     placement.forget_disks(str(folder))
     found = placement.named_disks(str(folder)) if stopped.spread else placement.machines()

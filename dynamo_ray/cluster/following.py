@@ -11,8 +11,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.directory import StartArguments, StoredCluster
+from dynamo_ray.cluster import directory, start_arguments
+from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.errors import BadRequestError, DataDirectoryError
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
 
@@ -45,7 +46,7 @@ def change(cluster: str, replace_after_s: float) -> None:
 
     info, nodes = fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
-        directory.check_can_follow(info.config)
+        start_arguments.check_can_follow(info.config)
         pool = fleet.describe(fleet.members(cluster, fleet.COORDINATOR), fleet.POLL_S)
         if not any("following" in one for one in pool.values()):
             raise BadRequestError(

@@ -18,9 +18,9 @@ from typing import Any
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
-from dynamo_ray.cluster.directory import plain_settings
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.reconfiguring import Restart
+from dynamo_ray.cluster.start_arguments import plain_settings
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding

@@ -12,28 +12,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors.ray_cluster.local_ray import command_of as command_of
-from dynamo_ray.actors.ray_cluster.local_ray import end as end
-from dynamo_ray.actors.ray_cluster.local_ray import launch as launch
-from dynamo_ray.actors.ray_cluster.local_ray import leave as leave
-from dynamo_ray.actors.ray_cluster.local_ray import use as use
+from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.ray_selection import is_connected
 from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import (
     Profile,
-    data_dir_of,
-    is_held,
-    known_clusters,
     list_profiles,
     load_profile,
     load_stopped,
-    nothing_runs,
     remove_profile,
     save_profile,
     started_rays,
-    under_way,
 )
+from dynamo_ray.profiles.locks import is_held, under_way
+from dynamo_ray.profiles.lookup import data_dir_of, known_clusters, nothing_runs
 
 PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
@@ -107,7 +100,7 @@ def end_leftover_ray(name: str) -> None:
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
             return
         if not transfer_ray(name, left.ray):
-            end(left.ray)
+            local_ray.end(left.ray)
         remove_profile(name)
 
 
@@ -168,7 +161,7 @@ def _accepts(address: str) -> bool:
 
 def is_alive(instance: dict[str, Any]) -> bool:
     mark = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
-    for command in map(command_of, instance.get("pids", ()) if mark else ()):
+    for command in map(local_ray.command_of, instance.get("pids", ()) if mark else ()):
         program, *_ = command.split(b"\0" if b"\0" in command else None) or [b""]
         if mark in command and program.endswith(b"/raylet"):
             return True
@@ -208,6 +201,6 @@ def kill_error(node: NodeStatus) -> str:
     Check this before killing by pid: a remote node's pid may belong to an unrelated local process.
     """
     host = node.address.rpartition(":")[0]
-    if is_local(host) and command_of(node.pid).startswith(b"ray::NodeActor"):
+    if is_local(host) and local_ray.command_of(node.pid).startswith(b"ray::NodeActor"):
         return ""
     return f"{node.name} (pid {node.pid} on {host}) does not run on this machine; kill it there"

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
-from dynamo_ray.cluster.directory import (
+from dynamo_ray.cluster.directory import keep_encryption
+from dynamo_ray.cluster.start_arguments import (
     OFF,
     check_encrypt,
     encryption_mode,
-    keep_encryption,
     secret_with_redis,
 )
 from dynamo_ray.core.membership.levels import LATEST

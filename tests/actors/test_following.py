@@ -16,8 +16,9 @@ from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
 from dynamo_ray.actors.ray_cluster import presence
 from dynamo_ray.admin.following_status import STALE, following_status
-from dynamo_ray.cluster.directory import StartArguments, check_start, plain_following
 from dynamo_ray.cluster.node_changes import _pick_machine
+from dynamo_ray.cluster.preparing import check_start
+from dynamo_ray.cluster.start_arguments import StartArguments, plain_following
 from dynamo_ray.core.membership.following import Publish
 from dynamo_ray.core.membership.following_checks import Observation
 from dynamo_ray.core.membership.following_journal import Journal

@@ -13,6 +13,7 @@ from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.ray_compat import ray_internals
 
 NODES = tuple(Member(bytes([i]) * 8, f"n{i}", "", 1.0, f"m{i}") for i in (1, 2, 3))
 CONFIG = ClusterConfig(bytes(16), "carts", Settings(partitions=4), NODES)
@@ -35,7 +36,7 @@ class Fake:
         patch.setattr(fleet, "brief", lambda actors, *_: {one: {"state": "up"} for one in actors})
         patch.setattr(placement, "named_disks", self.named_disks)
         patch.setattr(placement, "alive_ids", lambda: self.alive)
-        patch.setattr(placement, "ray_nodes_of", lambda name: {self.on[name]})
+        patch.setattr(ray_internals, "ray_nodes_of", lambda name: {self.on[name]})
         patch.setattr(pool_setting, "is_automatic", lambda _: self.is_automatic)
         patch.setattr(homing, "is_upgrading", lambda _: self.is_upgrading)
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.ray_cluster import address_lookup
+from dynamo_ray.actors.ray_cluster import address_lookup, attaching
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -59,8 +59,8 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     monkeypatch.setattr(fleet, "find", fake.find)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
-    monkeypatch.setattr(fleet, "is_attached", lambda: True)
-    monkeypatch.setattr(fleet, "ray_address", lambda: "192.0.2.1:6379")
+    monkeypatch.setattr(attaching, "is_attached", lambda: True)
+    monkeypatch.setattr(attaching, "ray_address", lambda: "192.0.2.1:6379")
     monkeypatch.setattr(fleet, "CALL_S", 0.5)
     monkeypatch.setattr(fleet, "HEDGE_S", 0.01)
     return fake

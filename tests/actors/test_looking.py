@@ -27,10 +27,10 @@ def test_client_by_name_does_not_connect_to_ray(
     cluster: dynamo_ray.Cluster, tmp_path: Path, options: dict[str, str]
 ) -> None:
     """A client does not stay attached, since Ray kills drivers a minute after losing its head."""
-    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
 
     key = fresh()
-    home = {"DYNAMO_RAY_HOME": str(tmp_path), "RAY_ADDRESS": fleet.ray_address()}
+    home = {"DYNAMO_RAY_HOME": str(tmp_path), "RAY_ADDRESS": attaching.ray_address()}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, key, repr(options)],
         env={**os.environ, **home},

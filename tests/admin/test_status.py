@@ -14,7 +14,7 @@ import pytest
 
 from dynamo_ray.admin.scan import scan
 from dynamo_ray.admin.status import _node_status, is_listening, status
-from dynamo_ray.cluster import lifecycle as clusters
+from dynamo_ray.cluster import by_address
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -170,23 +170,23 @@ def test_scan_pages_through_a_large_partition(
 def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         token = threaded.cluster.token
-        with clusters.client_at(threaded.address, token, timeout_s=5) as client:
+        with by_address.client_at(threaded.address, token, timeout_s=5) as client:
             client.put_many({f"key:{i}": b"x" for i in range(50)})
-        assert clusters.status(threaded.address, token).healthy
-        keys = [key for page in clusters.scan(threaded.address, token) for key in page]
+        assert by_address.status(threaded.address, token).healthy
+        keys = [key for page in by_address.scan(threaded.address, token) for key in page]
         assert len(keys) == 50
-        pages = clusters.scan(threaded.address, token)
+        pages = by_address.scan(threaded.address, token)
         next(pages)
         pages.close()
         with pytest.raises(AuthenticationError):
-            clusters.status(threaded.address, client_token(bytes(32)))
+            by_address.status(threaded.address, client_token(bytes(32)))
         with pytest.raises(AuthenticationError):
-            next(clusters.scan(threaded.address, "no token"))
+            next(by_address.scan(threaded.address, "no token"))
         address = threaded.address
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dynamo_ray.cluster.connecting.CONNECT_S", 0.3)
         with pytest.raises(ClusterNotFoundError):
-            clusters.status(address, token)
+            by_address.status(address, token)
 
 
 def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
@@ -210,8 +210,8 @@ def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> 
     with Threaded(tmp_path, nodes=3) as threaded:
 
         async def notebook() -> tuple[str, list[bytes]]:
-            name = clusters.status(threaded.address, threaded.cluster.token).name
-            keys = [k for p in clusters.scan(threaded.address, threaded.cluster.token) for k in p]
+            name = by_address.status(threaded.address, threaded.cluster.token).name
+            keys = [k for p in by_address.scan(threaded.address, threaded.cluster.token) for k in p]
             return name, keys
 
         assert asyncio.run(notebook()) == ("loopback", [])

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from cli.monitor import status
+from cli.monitor import status, status_warnings
 from dynamo_ray.admin.following_status import following_status
 from dynamo_ray.admin.status import NodeStatus, Status, status_from
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -124,7 +124,7 @@ def test_copies_that_share_a_place_without_need_get_a_warning() -> None:
     ring = ring_of(members, (1, 4, 5), (1, 2, 4), (1, 3, 4), (2, 3, 5))
     known, _ = status_from(replace(start, ring=ring), {})
     assert known.to_dict()["crowded"] == {"machine": 1, "zone": 2}
-    machine, zone = [one for one in status._warnings(known, {}) if "ring commit" in one]
+    machine, zone = [one for one in status_warnings.warnings_of(known, {}) if "ring commit" in one]
     assert machine.startswith("1 of 4 partitions have copies that share a machine")
     assert zone.startswith("2 of 4 partitions have copies that share a zone")
 
@@ -170,4 +170,4 @@ def test_status_has_a_short_repr_and_a_table_for_notebooks() -> None:
 def test_status_has_the_advice_of_coordinators() -> None:
     pool = [{"name": "c1", "advice": ["c1: renew it", "restart"]}]
     known = Status("c", "00", 1, 1, 1, 8, "written", [node_with(1, advice=["n1: renew it"])], pool)
-    assert [*status._advice(known)] == ["n1, c1: renew it", "restart"]
+    assert [*status_warnings._advice(known)] == ["n1, c1: renew it", "restart"]

@@ -14,9 +14,10 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import lifecycle
-from dynamo_ray.cluster.directory import StartArguments
+from dynamo_ray.actors.ray_cluster import attaching, ray_selection
+from dynamo_ray.cluster import handle, lifecycle
+from dynamo_ray.cluster import launch as launch_module
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.profiles.files import load_stopped
 
@@ -156,9 +157,9 @@ def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fleet, "member_names", lambda name, role: [])
     monkeypatch.setattr(fleet, "clusters", lambda: here)
     monkeypatch.setattr(fleet, "stop", ended.append)
-    monkeypatch.setattr(fleet, "detach_ray", lambda: ended.append("Ray"))
+    monkeypatch.setattr(attaching, "detach_ray", lambda: ended.append("Ray"))
     for name, others in (("carts", ["cups"]), ("cups", [])):
-        with lifecycle.Cluster(StartArguments({}, None, (), ()).config(name), [], "") as cluster:
+        with handle.Cluster(StartArguments({}, None, (), ()).config(name), [], "") as cluster:
             cluster._owns_ray = True
             here[:] = others
             cluster.stop()
@@ -179,10 +180,10 @@ def test_interrupted_start_is_recorded_while_its_nodes_run(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
-    monkeypatch.setattr(fleet, "ray_address", lambda: "127.0.0.1:6379")
+    monkeypatch.setattr(attaching, "ray_address", lambda: "127.0.0.1:6379")
     monkeypatch.setattr(fleet, "member_names", lambda name, role: running)
-    monkeypatch.setattr(lifecycle, "_machines", lambda host: [])
-    monkeypatch.setattr(lifecycle, "_launch", launch)
+    monkeypatch.setattr(launch_module, "_machines", lambda host: [])
+    monkeypatch.setattr(launch_module, "start_members", launch)
     with pytest.raises(KeyboardInterrupt):
         dynamo_ray.start("carts")
     known = load_stopped("carts")

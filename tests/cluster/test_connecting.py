@@ -19,8 +19,10 @@ from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.client.transport import session
 from dynamo_ray.cluster import connecting
 from dynamo_ray.cluster.connecting import connect, parse_address
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles import files as config
+from dynamo_ray.profiles import lookup
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.server.coordinator import embedded_restarts
 from dynamo_ray.wire.encryption import AUTHORITY
@@ -469,7 +471,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
 
 def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> None:
     for name in ("carts", "two"):
-        create_or_read(config.data_dir_of(name), name, StartArguments({}, None, (), ()))
+        create_or_read(lookup.data_dir_of(name), name, StartArguments({}, None, (), ()))
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="with `dynamo-ray start two`"):
         connect("two")
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="did you mean 'carts'"):
@@ -484,7 +486,7 @@ def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> Non
 def test_wrong_certificate_authority_is_explained(
     cluster: Threaded, token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create_or_read(config.data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
+    create_or_read(lookup.data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
     save_profile(Profile("carts", "", cluster.address, token))
     path = tmp_path / "ca.crt"
     monkeypatch.setenv(AUTHORITY, str(path))

@@ -15,8 +15,8 @@ import pytest
 from dynamo_ray.client import bulk_write as pouring
 from dynamo_ray.client.bulk_write import Tally, WriteOptions
 from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.cluster import by_address
 from dynamo_ray.cluster import datasets as module
-from dynamo_ray.cluster import lifecycle as clusters
 from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.cluster.datasets import (
     ReadSpec,
@@ -42,7 +42,7 @@ from tests.support.loopback import Threaded
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
     with Threaded(tmp_path_factory.mktemp("served"), nodes=4) as threaded:
-        with clusters.client_at(threaded.address, threaded.cluster.token) as client:
+        with by_address.client_at(threaded.address, threaded.cluster.token) as client:
             client.put_many({f"k{i}": b"%d" % i for i in range(500)}, w=3)
             client.put("twice", b"1", w=3)
             client.put("twice", b"2", context=CONCURRENT, w=3)

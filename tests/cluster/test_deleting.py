@@ -9,16 +9,13 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.cluster import deleting, running
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.profiles import files
-from dynamo_ray.profiles.files import (
-    Profile,
-    known_clusters,
-    remove_profile,
-    save_profile,
-    starting,
-)
+from dynamo_ray.profiles.files import Profile, remove_profile, save_profile
+from dynamo_ray.profiles.locks import starting
+from dynamo_ray.profiles.lookup import known_clusters
 from dynamo_ray.storage.disk import RealDisk
 from tests.cluster.test_directory import identity_of
 
@@ -90,7 +87,8 @@ def test_deletion_refuses_folder_of_other_cluster(carts: Path) -> None:
 def test_deletion_checks_all_machines_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from dynamo_ray.actors import fleet, placement
+    from dynamo_ray.actors import placement
+    from dynamo_ray.actors.ray_cluster import attaching
 
     machines = [Machine(name, "", f"192.0.2.{i}") for i, name in enumerate("xyz")]
     folder, asked = tmp_path / "far", []
@@ -104,7 +102,7 @@ def test_deletion_checks_all_machines_first(
             raise dynamo_ray.UnavailableError(1, 0, "away")
         return []
 
-    monkeypatch.setattr(fleet, "attach_ray", lambda address: None)
+    monkeypatch.setattr(attaching, "attach_ray", lambda address: None)
     monkeypatch.setattr(placement, "do_on", do_on)
     monkeypatch.setattr(placement, "machines", list)
     away = "z"

@@ -15,13 +15,6 @@ import pytest
 
 from dynamo_ray.cluster import directory as founding
 from dynamo_ray.cluster.directory import (
-    StartArguments,
-    absent_nodes,
-    check_encryption,
-    check_host,
-    check_start,
-    check_writable,
-    create_or_read,
     encryption_in,
     is_running,
     keep_encryption,
@@ -29,6 +22,15 @@ from dynamo_ray.cluster.directory import (
     save_defaults,
     undo,
 )
+from dynamo_ray.cluster.preparing import (
+    absent_nodes,
+    check_encryption,
+    check_host,
+    check_start,
+    check_writable,
+    create_or_read,
+)
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.cluster_config import FORMAT, config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View

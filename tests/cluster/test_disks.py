@@ -10,9 +10,10 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import disk_names, fleet, placement
-from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import lifecycle, running
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.actors.ray_cluster import attaching, ray_selection
+from dynamo_ray.cluster import launch, running
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
@@ -46,9 +47,9 @@ class Hosts:
         for name, fake in fakes.items():
             patch.setattr(placement, name, fake)
         patch.setattr("ray.get", lambda result, timeout: result)
-        patch.setattr(fleet, "attach_ray", lambda *_: None)
+        patch.setattr(attaching, "attach_ray", lambda *_: None)
         patch.setattr(fleet, "member_names", lambda *_: [])
-        patch.setattr(fleet, "ray_address", lambda: RAY)
+        patch.setattr(attaching, "ray_address", lambda: RAY)
         patch.setattr(ray_selection, "ensure", lambda *_: False)
         patch.setattr(running, "is_connected", lambda: False)
         patch.setenv("DYNAMO_RAY_HOME", str(root / "home"))
@@ -142,7 +143,7 @@ def test_start_names_only_the_disks_that_it_uses_and_a_failure_undoes_that(
         assert hosts.files() == ["a/MACHINE", "b/MACHINE", "c/MACHINE"]
         raise TimeoutError
 
-    monkeypatch.setattr(lifecycle, "_launch", fail)
+    monkeypatch.setattr(launch, "start_members", fail)
     with pytest.raises(TimeoutError):
         hosts.start(nodes=3)
     assert not hosts.files() and not any(hosts.folder.glob("*"))

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors.ray_cluster import log_filter
+from dynamo_ray.actors.ray_cluster import local_ray, log_filter
 from dynamo_ray.cluster import running
 from dynamo_ray.cluster.running import RAYLET, clear_abandoned, end_leftover_ray
 from dynamo_ray.profiles.files import (
@@ -49,7 +49,7 @@ def test_leftover_ray_of_stopped_cluster_is_ended_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended: list[object] = []
-    monkeypatch.setattr(running, "end", ended.append)
+    monkeypatch.setattr(local_ray, "end", ended.append)
     ray_info = {"temp_dir": "/tmp/dr-played", "started_here": True}
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
     end_leftover_ray("carts")
@@ -66,7 +66,7 @@ def test_leftover_ray_is_kept_for_other_running_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended: list[object] = []
-    monkeypatch.setattr(running, "end", ended.append)
+    monkeypatch.setattr(local_ray, "end", ended.append)
     monkeypatch.setattr(running, "has_exited", lambda profile: False)
     ray_info = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399", "started_here": True}
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))

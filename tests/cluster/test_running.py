@@ -11,11 +11,13 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
+from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.cluster import running
 from dynamo_ray.cluster.connecting import connect_args
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.running import has_exited, only_cluster, running_clusters
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
 from tests.cluster.test_directory import identity_of
@@ -109,7 +111,7 @@ def test_kill_node_sends_no_signal_to_a_process_that_is_not_the_node(
     node, killed = NodeStatus("n1", "up", address="127.0.0.1:7000", pid=4242), []
     monkeypatch.setattr(running, "is_local", lambda host: is_local)
     monkeypatch.setattr(
-        running, "command_of", lambda pid: b"vim" if is_local else b"ray::NodeActor"
+        local_ray, "command_of", lambda pid: b"vim" if is_local else b"ray::NodeActor"
     )
     monkeypatch.setattr(os, "kill", lambda *args: killed.append(args))
     cluster = SimpleNamespace(name="carts", status=lambda: SimpleNamespace(nodes=[node]))

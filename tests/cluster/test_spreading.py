@@ -14,8 +14,8 @@ import pytest
 
 from dynamo_ray.actors import briefing, disk_names, fleet
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.cluster import directory, node_plans
-from dynamo_ray.cluster.directory import StartArguments
+from dynamo_ray.cluster import directory, node_plans, preparing
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import (
     Disk,
     Machine,
@@ -146,11 +146,11 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
 def test_spread_is_fixed_at_creation(tmp_path: Path) -> None:
     spread = replace(arguments(3), spread=True)
     disk_names.inspect(tmp_path / "a", give_name="a")  # `start` may run on a storage machine
-    directory.create_or_read(tmp_path / "a", "c", spread)
-    assert directory.create_or_read(tmp_path / "a", "c", arguments(3)).spread
-    directory.create_or_read(tmp_path / "b", "c", arguments(0))
+    preparing.create_or_read(tmp_path / "a", "c", spread)
+    assert preparing.create_or_read(tmp_path / "a", "c", arguments(3)).spread
+    preparing.create_or_read(tmp_path / "b", "c", arguments(0))
     with pytest.raises(SettingsError, match="created on one machine"):
-        directory.check_start(tmp_path / "b", "c", spread)
+        preparing.check_start(tmp_path / "b", "c", spread)
     with pytest.raises(SettingsError, match="--spread found 2"):
         replace(arguments(2), spread=True).config("c")
 

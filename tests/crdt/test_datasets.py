@@ -7,9 +7,9 @@ import pytest
 
 from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_contents
 from dynamo_ray.client.bulk_write import WriteOptions
+from dynamo_ray.cluster.by_address import client_at
 from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
-from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.crdt.encoding import decode
 from tests.crdt.samples import UNREADABLE, uncompacted_set

@@ -15,24 +15,29 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.cluster import launch
 from dynamo_ray.cluster import lifecycle as cluster
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
 from dynamo_ray.profiles import files as config
+from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import (
     Profile,
-    check_mounted,
     check_name,
+    list_profiles,
+    load_profile,
+    remove_profile,
+    save_profile,
+)
+from dynamo_ray.profiles.locks import starting
+from dynamo_ray.profiles.lookup import (
+    check_mounted,
     data_dir_of,
     data_dir_to_start,
     known_clusters,
-    list_profiles,
-    load_profile,
     missing,
-    remove_profile,
-    save_profile,
     similar,
-    starting,
 )
 
 SAID = StartArguments({}, None, (), ())
@@ -155,7 +160,7 @@ def test_start_by_program_is_refused_below_missing_mount(
         ray_selection, "ensure", lambda *_: not is_chosen and pytest.fail("Ray was started")
     )
     monkeypatch.setattr(fleet, "member_names", lambda *_: running)
-    monkeypatch.setattr(cluster, "_machines", lambda _: pytest.fail("a new cluster was created"))
+    monkeypatch.setattr(launch, "_machines", lambda _: pytest.fail("a new cluster was created"))
     monkeypatch.setattr(cluster, "_running", lambda *_: "running")
     if is_chosen:
         assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) == "running"
@@ -242,17 +247,17 @@ def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
 
 
 def test_starts_and_stops_in_progress_are_visible() -> None:
-    assert config.under_way() == {}
-    with starting("carts", "carts"), config.stopping("two"):
-        known = config.under_way()
+    assert locks.under_way() == {}
+    with starting("carts", "carts"), locks.stopping("two"):
+        known = locks.under_way()
         assert {name: one.is_stop for name, one in known.items()} == {"carts": False, "two": True}
         assert "right now" not in missing("two"), "the stopping process must not wait for itself"
         with pytest.raises(ClusterExistsError, match="being stopped right now"):
             with starting("two", "two"):
                 pass
-        with config.stopping("carts"), config.stopping("two"):
-            assert config.under_way() == known, "a hanging start must be stoppable"
-    assert config.under_way() == {}
+        with locks.stopping("carts"), locks.stopping("two"):
+            assert locks.under_way() == known, "a hanging start must be stoppable"
+    assert locks.under_way() == {}
 
 
 def test_unwritable_home_is_reported_at_start(

@@ -12,13 +12,10 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import fleet, placement, replies
-from dynamo_ray.cluster.directory import (
-    StartArguments,
-    create_or_read,
-    keep_encryption,
-    redis_port_in,
-    save_defaults,
-)
+from dynamo_ray.actors.ray_cluster import attaching
+from dynamo_ray.cluster.directory import keep_encryption, redis_port_in, save_defaults
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import FIRST_REVISION, REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.errors import BadRequestError
@@ -102,7 +99,7 @@ def fake(monkeypatch, tmp_path) -> FakeCluster:
     cluster = FakeCluster(tmp_path / "x")
     for name in ("locate", "members", "describe"):
         monkeypatch.setattr(fleet, name, getattr(cluster, name))
-    monkeypatch.setattr(fleet, "ray_address", lambda: f"{HOST}:1")
+    monkeypatch.setattr(attaching, "ray_address", lambda: f"{HOST}:1")
     monkeypatch.setattr(replies, "replies", lambda calls, timeout_s: calls)
     monkeypatch.setattr(placement, "do_on_each", lambda *_: [False])
     monkeypatch.setattr(port_changes, "APPLY_S", 0.0)

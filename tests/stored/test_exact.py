@@ -11,7 +11,8 @@ import shutil
 from pathlib import Path
 
 from dynamo_ray import AsyncClient, BatchError, ExactFound, UnavailableError
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 

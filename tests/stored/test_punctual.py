@@ -10,7 +10,8 @@ import asyncio
 import shutil
 from pathlib import Path
 
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.exact.owner import ExactOwner
 from tests.redis.harness import Error, RedisCluster
 from tests.support.loopback import run_for_real as run

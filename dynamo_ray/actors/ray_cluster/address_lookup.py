@@ -15,7 +15,7 @@ import msgpack
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.process import subprocesses
-from dynamo_ray.profiles.files import similar
+from dynamo_ray.profiles.lookup import similar
 from dynamo_ray.ray_compat import ray_options
 
 if TYPE_CHECKING:
@@ -57,9 +57,9 @@ def answer(cluster: str, ray_address: str) -> None:
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # send all other output to stderr
     try:
-        from dynamo_ray.actors import fleet
+        from dynamo_ray.actors.ray_cluster import attaching
 
-        fleet.attach_ray(ray_address, ray_options.QUIET)
+        attaching.attach_ray(ray_address, ray_options.QUIET)
         result = as_values(locate(cluster))
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
@@ -85,14 +85,16 @@ def locate(cluster: str) -> ClusterInfo:
     """
     attach_to_ray_of(cluster, None)
     from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
 
     try:
         return fleet.locate(cluster)
     except ClusterNotFoundError as error:
-        known = fleet.clusters() if fleet.is_attached() else []
+        known = fleet.clusters() if attaching.is_attached() else []
         hint = similar(cluster, known)
         if not hint or cluster in known:
             raise
         raise ClusterNotFoundError(
-            f"there is no cluster {cluster!r} in the Ray cluster at {fleet.ray_address()}; {hint}"
+            f"there is no cluster {cluster!r} in the Ray cluster at {attaching.ray_address()};"
+            f" {hint}"
         ) from error

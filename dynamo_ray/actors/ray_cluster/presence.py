@@ -24,6 +24,7 @@ from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, T
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_internals import draining_nodes
 
 REPROBE_S = 15.0
@@ -83,7 +84,9 @@ class Presence:
             ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
             if info.spread_dir:
                 with suppress(ClusterNotFoundError):
-                    ids = placement.ray_nodes_of(fleet.find(info.config.name, NODE, member.name))
+                    ids = ray_internals.ray_nodes_of(
+                        fleet.find(info.config.name, NODE, member.name)
+                    )
             known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
         return known
 

@@ -14,14 +14,8 @@ from typing import Any
 
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.process import forks, green
-from dynamo_ray.profiles.files import (
-    LOCAL_ADDRESS,
-    is_kept,
-    load_profile,
-    missing,
-    mount_missing,
-    similar,
-)
+from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
+from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, similar
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
 
 # The options with which `start` or `attach` last joined Ray, as text, by the id of that driver.
@@ -162,10 +156,10 @@ def ensure(ray_address: str | None, options: Mapping[str, Any] = IMPLICIT) -> bo
         with _applying(options):
             start_here(options)
         return True
-    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
 
     with _applying(options):
-        fleet.attach_ray(ray_address, options)
+        attaching.attach_ray(ray_address, options)
     return False
 
 
@@ -183,7 +177,7 @@ def attach_to_ray_of(
 
             use(profile.ray)  # before Ray is imported and reads its token
         ray_address = profile.ray_address if profile else None
-    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
 
     with _applying(options):
-        fleet.attach_ray(ray_address, options)
+        attaching.attach_ray(ray_address, options)

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.directory import OFF, StartArguments, StoredCluster
+from dynamo_ray.cluster import directory, start_arguments
+from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.start_arguments import OFF, StartArguments
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
@@ -102,12 +103,13 @@ def _check_members(view: View, described: Described) -> None:
             " upgrade`, then switch the port on"
         )
     if any(one.get("tls", {}).get("by") == SECRET for one in described.values()):
-        raise directory.secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
+        raise start_arguments.secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
 
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:
     """Raise BadRequestError if none of the coordinators that answer could listen on `port`."""
     from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
     from dynamo_ray.actors.replies import replies
 
     calls = {
@@ -118,7 +120,7 @@ def _check_coordinators(cluster: str, port: int, described: Described) -> None:
     errors = replies(calls, fleet.POLL_S)
     if errors and all(errors.values()):
         host = min(errors)
-        raise BadRequestError(_unusable(host, port, errors[host], fleet.ray_address()))
+        raise BadRequestError(_unusable(host, port, errors[host], attaching.ray_address()))
 
 
 def _unusable(host: str, port: int, error: OSError, ray_address: str) -> str:

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster import clusters
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from dynamo_ray.profiles.files import Profile, save_profile, starting, stopping
+from cli.cluster import list_clusters
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.profiles.files import Profile, save_profile
+from dynamo_ray.profiles.locks import starting, stopping
 from tests.cli.conftest import Command
 from tests.cli.test_process import WATCHED
 from tests.support.loopback import Threaded
@@ -30,7 +32,7 @@ def test_running_silent_and_stopped_clusters_are_listed(
     create_or_read(at_home / "data" / "lost", "lost", SAID)
     save_profile(Profile("lost", "", ["127.0.0.1:1"], carts.cluster.token))
     save_profile(Profile("far", "", ["127.0.0.1:1"], carts.cluster.token))
-    monkeypatch.setattr(clusters, "ANSWER_S", 5)
+    monkeypatch.setattr(list_clusters, "ANSWER_S", 5)
     done = dr("clusters")
     assert done.code == 0
     assert [line.split() for line in done.out.decode().splitlines()] == [

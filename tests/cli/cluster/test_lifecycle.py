@@ -14,9 +14,11 @@ import pytest
 
 import dynamo_ray
 from cli import render
+from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
-from dynamo_ray.cluster import lifecycle, running
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster import launch, running
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.pool import Scaling, scaling
 from dynamo_ray.errors import (
@@ -106,12 +108,12 @@ class FakeRay:
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     ray = FakeRay()
-    monkeypatch.setattr(running, "launch", ray.launch)
-    monkeypatch.setattr(running, "use", lambda ray_info: None)
-    monkeypatch.setattr(lifecycle, "machines", lambda ray_address: ray.machines)
-    monkeypatch.setattr(running, "leave", lambda ray_info: None)
+    monkeypatch.setattr(local_ray, "launch", ray.launch)
+    monkeypatch.setattr(local_ray, "use", lambda ray_info: None)
+    monkeypatch.setattr(launch, "machines", lambda ray_address: ray.machines)
+    monkeypatch.setattr(local_ray, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)
-    monkeypatch.setattr(running, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))
+    monkeypatch.setattr(local_ray, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))
     monkeypatch.setattr(dynamo_ray, "start", ray.start)
     monkeypatch.setattr(dynamo_ray, "attach", ray.attach)
     return ray
@@ -125,7 +127,7 @@ def alive(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def runs(monkeypatch: pytest.MonkeyPatch, command: bytes) -> None:
     """Make every pid appear to run this command line."""
-    monkeypatch.setattr(running, "command_of", lambda pid: command)
+    monkeypatch.setattr(local_ray, "command_of", lambda pid: command)
 
 
 # ---- start
@@ -302,7 +304,7 @@ def test_invalid_start_option_exits_2_and_starts_nothing(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch, given: list[str]
 ) -> None:
     """Options are validated before Ray is launched, which takes seconds."""
-    monkeypatch.setattr(running, "launch", lambda: pytest.fail("Ray was started"))
+    monkeypatch.setattr(local_ray, "launch", lambda: pytest.fail("Ray was started"))
     assert dr("start", *given).code == 2
     assert dr("start", *given, "--dry-run").code == 2
     assert fake.started == []
@@ -513,7 +515,7 @@ def test_node_kill_refuses_process_that_is_not_a_node(
 ) -> None:
     done = dr("node", "kill", "n1", "--yes")
     assert done.code == 8 and killed == []
-    monkeypatch.setattr(running, "command_of", lambda pid: b"ray::NodeActor")
+    monkeypatch.setattr(local_ray, "command_of", lambda pid: b"ray::NodeActor")
     assert dr("node", "kill", "n1").code == 2
     assert dr("node", "kill", "n1", "--dry-run").code == 0
     assert killed == []
@@ -525,7 +527,7 @@ def test_node_kill_refuses_node_on_other_machine(
     dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`node kill` refuses a remote node, because its pid may belong to another process here."""
-    monkeypatch.setattr(running, "command_of", lambda pid: b"ray::NodeActor")
+    monkeypatch.setattr(local_ray, "command_of", lambda pid: b"ray::NodeActor")
     monkeypatch.setattr(running, "is_local", lambda host: False)
     assert dr("node", "kill", "n1", "--yes").code == 8
     assert killed == []
@@ -639,7 +641,7 @@ def test_start_prints_elapsed_time(
         time.sleep(0.5)
         return fake.launch()
 
-    monkeypatch.setattr(running, "launch", slow)
+    monkeypatch.setattr(local_ray, "launch", slow)
     monkeypatch.setattr(render, "TICK_S", 0.02)
     monkeypatch.setattr(render, "LINE_EVERY_S", 0.1)
     assert "starting Ray: for 0 s\n" in dr("start", "carts").err

@@ -8,7 +8,7 @@ import pytest
 import redis
 
 import dynamo_ray
-from cli.cluster import lifecycle as commands
+from cli import attach
 from dynamo_ray import RedisStatus
 from tests.cli.cluster.test_lifecycle import FakeRay, alive, fake  # noqa: F401 (fixtures)
 from tests.cli.conftest import Command, soon
@@ -33,7 +33,7 @@ class Settable:
 @pytest.fixture
 def handle(monkeypatch: pytest.MonkeyPatch) -> Settable:
     one = Settable()
-    monkeypatch.setattr(commands, "_attached", lambda name, profile: one)
+    monkeypatch.setattr(attach, "attached_to", lambda name, profile: one)
     return one
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from cli.demo import commands as stage
+from cli.demo import demo as stage
 from cli.demo.demo_steps import DemoScript, Measurements, Narrator
 from dynamo_ray import CONCURRENT
 from dynamo_ray.errors import BatchError, UnavailableError

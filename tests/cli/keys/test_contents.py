@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cli.exits import CommandError, Exit
-from cli.keys.contents import read_value
+from cli.keys.put import read_value
 
 LIMITS = SimpleNamespace(value_bytes=100)
 CLIENT: Any = SimpleNamespace(session=SimpleNamespace(settings=SimpleNamespace(limits=LIMITS)))

@@ -105,7 +105,7 @@ def test_a_cluster_handle_backs_up_and_restores(
 ) -> None:
     loopback = fragile.cluster
     found = ClusterInternals(loopback.config, loopback.view(), loopback.secrets)
-    monkeypatch.setattr("dynamo_ray.cluster.lifecycle.internals", lambda name: found)
+    monkeypatch.setattr("dynamo_ray.cluster.handle.internals", lambda name: found)
     cluster = Cluster(loopback.config, fragile.address, loopback.token)
     with cluster.connect(timeout_s=20) as client:
         client.put("k", b"good")

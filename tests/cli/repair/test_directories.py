@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.cluster.directory import StartArguments, create_or_read, read_stored
+from dynamo_ray.cluster.directory import read_stored
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.exact.ballots import Register, initial_lines
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
 from dynamo_ray.core.membership.membership import View

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.cluster.directory import StartArguments, create_or_read
+from dynamo_ray.cluster.preparing import create_or_read
+from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.exact.ballots import initial_lines
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_held
 from dynamo_ray.core.exact.registers import PersistVotes

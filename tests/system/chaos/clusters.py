@@ -25,7 +25,7 @@ from dynamo_ray.admin.scan import _page_of
 from dynamo_ray.admin.status import Status
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.cluster import lifecycle as clusters
+from dynamo_ray.cluster import by_address
 from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.core.membership.ring import partition_of
@@ -65,7 +65,7 @@ class Hurt:
         self._ring = self.config.ring()
 
     def status(self) -> Status:
-        return clusters.status(self.addresses, self.token)
+        return by_address.status(self.addresses, self.token)
 
     def is_whole(self) -> bool:
         """Return whether every member is up and no hints are pending."""

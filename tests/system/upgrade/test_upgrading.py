@@ -14,7 +14,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import NodeStatus
-from dynamo_ray.cluster.lifecycle import status
+from dynamo_ray.cluster.by_address import status
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
 from tests.system.upgrade.releases import COMMITS, NEW, OLD, Installed, Working

@@ -18,7 +18,8 @@ STARTING, STOPPING, UNMOUNTED = "starting", "stopping", "unmounted"
 
 async def clusters(as_json: bool = JSON) -> None:
     """List your running and stopped clusters, with the command to inspect or start each one."""
-    from dynamo_ray.profiles.files import known_clusters, under_way
+    from dynamo_ray.profiles.locks import under_way
+    from dynamo_ray.profiles.lookup import known_clusters
 
     changing = {name: STOPPING if one.is_stop else STARTING for name, one in under_way().items()}
     names = sorted({*known_clusters(), *changing})
@@ -38,7 +39,9 @@ def _size(count: int | None) -> str:
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
     from dynamo_ray.errors import BadRequestError
-    from dynamo_ray.profiles.files import data_dir_of, is_held, is_kept, load_profile, mount_missing
+    from dynamo_ray.profiles.files import load_profile
+    from dynamo_ray.profiles.locks import is_held
+    from dynamo_ray.profiles.lookup import data_dir_of, is_kept, mount_missing
 
     profile = None
     with suppress(BadRequestError):  # commands that need the profile report what is wrong with it

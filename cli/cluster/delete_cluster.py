@@ -10,7 +10,7 @@ import typer
 from .. import render
 from ..confirm import confirmed
 from ..options import JSON, Change, known_clusters, option
-from .clusters import size_of
+from .list_clusters import size_of
 
 
 def delete_cluster(

@@ -1,42 +1,45 @@
-"""The `load` and `dump` commands, which import keys from files and export them to a file."""
+"""The `load` command, which imports keys and values from files."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple, NoReturn, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
 from .. import render
 from ..connect import Connection, connected
-from ..escaping import json_text
-from ..exits import CommandError, Exit, UsageError, exit_status_of
+from ..exits import CommandError, Exit, exit_status_of
 from ..keys import exact as exactly
-from ..keys import prefixes
-from ..keys.shared import _shown
-from ..options import EXACT, IF_ABSENT, JSON, TTL, Quorum, Target, W, flag, key_bytes, option
+from ..options import (
+    EXACT,
+    IF_ABSENT,
+    JSON,
+    TTL,
+    TTL_MAX_S,
+    Quorum,
+    Target,
+    W,
+    flag,
+    key_bytes,
+    option,
+)
 from .distinct import DuplicateCounter
 
 if TYPE_CHECKING:
-    from dynamo_ray.admin.exact import ExactRow
-    from dynamo_ray.admin.scan import Reader
+    from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.bulk_write import BulkInput, Tally
-    from dynamo_ray.core.scan import partition_scan
 
     from .inputs import Source
 
 MAX_LISTED = 20
 MAX_WHERE = 300  # characters; the path of a part file is long, and its line number comes last
-BATCH_KEYS = 100
 KEY = option(
     "The column, field or path (user.id) that holds the key; by default `key`. Repeat the option "
     "to join several with colons.",
@@ -143,7 +146,7 @@ async def load(
                     else:
                         client: Any = connection.client
                         if writing.exact:
-                            client = exactly.ExactWriter(client, writing.if_absent)
+                            client = ExactWriter(client, writing.if_absent)
                         client = KeyRecorder(client, written)
                         tally = await write_all(client, items, options, draw)
             except asyncio.CancelledError:
@@ -282,7 +285,8 @@ def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "")
 
 
 def stopped_meanwhile(name: str) -> str:
-    from dynamo_ray.profiles.files import is_kept, load_profile, missing
+    from dynamo_ray.profiles.files import load_profile
+    from dynamo_ray.profiles.lookup import is_kept, missing
 
     return missing(name) if name and is_kept(name) and load_profile(name) is None else ""
 
@@ -292,232 +296,55 @@ def _resume_advice(tally: Tally, skipped: int) -> str:
     return f"resume with --skip {done}" if done else "run the same command again"
 
 
-class Sink(Protocol):
-    def write(self, rows: list[dict[str, Any]]) -> None: ...
+class ExactWriter:
+    """An adapter that gives `load` the `put_many` method of a client, but writes exact keys."""
 
-    def close(self) -> None: ...
+    def __init__(self, client: AsyncClient, if_absent: bool) -> None:
+        self._client, self._if_absent = client, if_absent
 
+    async def put_many(
+        self,
+        items: Mapping[bytes, bytes],
+        *,
+        contexts: Mapping[bytes, bytes],
+        ttl_s: float | None,
+        timeout_s: float | None,
+        expiries_ms: Mapping[bytes, int] | None = None,
+        **_: Any,
+    ) -> None:
+        """Write the items as exact keys. Raises BatchError if some of them fail."""
+        # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
+        from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 
-class NdJsonSink:
-    """Writes a dump as NDJSON: a header line, then one object per value. Binary data is base64."""
-
-    def __init__(self, file: BinaryIO, exact: bool) -> None:
-        from .items import DUMP_SCHEMA
-
-        self._file = file
-        self._line({"schema": DUMP_SCHEMA, **({"exact": True} if exact else {})})
-
-    def write(self, rows: list[dict[str, Any]]) -> None:
-        for row in rows:
-            self._line(
-                {**render.named("key", row["key"]), **render.named("value", row["value"])}
-                | {name: field for name, field in row.items() if name not in ("key", "value")}
+        failures: dict[Any, Any] = {
+            key: BadRequestError(
+                "the dump has several concurrent values for this key, but an exact key can hold "
+                "only one; load the dump without --exact to keep them all"
             )
-
-    def close(self) -> None:
-        self._file.flush()
-
-    def _line(self, row: dict[str, Any]) -> None:
-        # Always UTF-8, whatever the terminal's encoding: `load` reads the file back.
-        self._file.write(json_text(row).encode() + b"\n")
-
-
-async def dump(
-    file: Annotated[
-        str,
-        typer.Argument(
-            metavar="FILE",
-            help="The .parquet, .ndjson or .csv file to write. Use - for NDJSON on stdout.",
-        ),
-    ],
-    target: Target,
-    overwrite: bool = flag("Replace the file if it exists."),
-    prefix: str | None = option(
-        "Dump only the keys that begin with TEXT; by default all.", metavar="TEXT", empty=True
-    ),
-    exact: bool = EXACT,
-    as_json: bool = JSON,
-) -> None:
-    """Export all keys and values to a file that `load` can read.
-
-    The dump contains every write made before it began. A key that changes during the dump appears
-    with either its old or its new value. A key with several concurrent values gets one row per
-    value. A shared set, dict or flag gets one row.
-
-    By default, only ordinary keys are dumped, without their expiry times. With --exact, only exact
-    keys are dumped, with their version numbers and expiry times.
-    """
-    path = None if file == "-" else Path(file)
-    if path is None:
-        render.owes_json = False  # an error must not become a row of the dump
-    if path is not None and path.exists() and not overwrite:
-        raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
-    if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl", ".csv"):
-        raise UsageError(
-            f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout"
-        )
-    counts = {"keys": 0, "values": 0, "bytes": 0}
-    try:
-        async with connected(target, members_only=True) as connection:
-            selection = Selection(key_bytes(prefix or ""), exact)
-            omitted = await _dump_to(path, connection, counts, selection)
-    except asyncio.CancelledError:
-        outcome = f"{file} is unchanged" if path else "the output is incomplete"
-        raise CommandError(
-            Exit.INTERRUPTED,
-            f"the dump was interrupted after {counts['keys']:,} keys, and {outcome}; "
-            "run the same command again to repeat the dump",
-        ) from None
-    if as_json and path is not None:
-        render.show_json({"schema": "dynamo_ray.dump/1", "file": file, **counts})
-    render.log(
-        f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
-        f"{render.size(counts['bytes'])}"
-    )
-    if prefix and not counts["keys"]:
-        render.log(prefixes.no_keys_text(prefix, exact), "yellow")
-    if omitted:
-        render.log(
-            f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
-        )
-
-
-class Selection(NamedTuple):
-    prefix: bytes
-    exact: bool
-
-
-async def _dump_to(
-    path: Path | None, connection: Connection, counts: dict[str, int], selection: Selection
-) -> int:
-    """Dump the selected keys to `path` (None for stdout), adding the totals to `counts`.
-
-    Returns roughly how many exact keys were skipped because only ordinary keys were selected.
-    """
-    if path is None:
-        return await _write_dump(
-            NdJsonSink(sys.stdout.buffer, selection.exact), connection, counts, selection
-        )
-    # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        if path.suffix == ".parquet":
-            from .parquet_rows import ParquetSink
-
-            omitted = await _write_dump(
-                ParquetSink(temporary, selection.exact), connection, counts, selection
-            )
-        else:
-            from .csv_dump import CsvSink
-
-            sink = CsvSink if path.suffix == ".csv" else NdJsonSink
-            with temporary.open("wb") as file:
-                omitted = await _write_dump(
-                    sink(file, selection.exact), connection, counts, selection
-                )
-        temporary.replace(path)
-        return omitted
-    finally:
-        temporary.unlink(missing_ok=True)
-
-
-async def _write_dump(
-    sink: Sink, connection: Connection, counts: dict[str, int], selection: Selection
-) -> int:
-    from dynamo_ray.admin.scan import open_reader
-
-    is_prefix_scan = selection.exact and bool(
-        selection.prefix
-    )  # the total is unknown in a prefix scan
-    limits = connection.client.session.settings.limits
-    to_rows: Callable[..., list[dict[str, Any]]] = (
-        _exact_dump_rows if selection.exact else partial(_dump_rows, limits.value_bytes)
-    )
-    with closing(sink), render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
-        if is_prefix_scan:
-            async for batch in _scan_exact(connection, selection.prefix):
-                sink.write(to_rows(batch, counts))
-                progress.at(0, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
-            return 0
-        async with open_reader(connection.client.session, connection.credentials) as reader:
-            partitions = reader.config.settings.partitions
-            pages = _pages(reader, connection, selection)
-            for partition in range(partitions):
-                async for page in pages(partition):
-                    sink.write(to_rows(page, counts))
-                text = f"{counts['keys']:,} keys, {render.size(counts['bytes'])}"
-                progress.at((partition + 1) / partitions, text)
-            return 0 if selection.exact or selection.prefix else await reader.exact_keys()
-
-
-def _pages(
-    reader: Reader, connection: Connection, selection: Selection
-) -> Callable[[int], AsyncIterator[Any]]:
-    if not selection.exact:
-        return lambda partition: reader.states(partition, selection.prefix)
-    from dynamo_ray.admin.exact import Values, rows_of  # loads pyarrow
-
-    values = Values(connection.client.session)
-    return lambda partition: rows_of(reader, values, partition)
-
-
-async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
-    from dynamo_ray.core.scan.listing import ExactRow
-
-    rows: list[ExactRow] = []
-    async for key, found in connection.client.exact.scan(prefix):
-        left_ms = round((found.left_s or 0) * 1000)
-        rows.append(ExactRow(key, found.value or b"", found.version, left_ms))
-        if len(rows) == BATCH_KEYS:
-            yield rows
-            rows = []
-    if rows:
-        yield rows
-
-
-def _dump_rows(
-    value_bytes: int, page: partition_scan.Rows, counts: dict[str, int]
-) -> list[dict[str, Any]]:
-    from dynamo_ray.add_ons import SHARED
-    from dynamo_ray.client.results import shown_at
-
-    now_ms = time.time_ns() // 1_000_000
-    rows = []
-    for key, state in zip(page.keys, page.states, strict=True):
-        # A shared value that has outgrown the limit keeps its siblings, or `load` would refuse it.
-        siblings = shown_at(state, now_ms, value_bytes)
-        rows += [
-            {
-                "key": key,
-                "value": sibling.value,
-                "sibling": position,
-                "siblings": len(siblings),
-                "wall_ms": sibling.wall_ms,
-            }
-            for position, sibling in enumerate(siblings)
-        ]
-        if len(siblings) == 1 and SHARED.matches(siblings[0].value):
-            shown = _shown(siblings[0])
-            # With longer contents, the line could exceed what `load` reads.
-            if shown.type_name and len(shown.text) <= 2 * value_bytes:
-                rows[-1]["contents"] = shown.contents
-        counts["keys"] += bool(siblings)
-        counts["bytes"] += sum(len(one.value) for one in siblings)
-    counts["values"] += len(rows)
-    return rows
-
-
-def _exact_dump_rows(rows: Sequence[ExactRow], counts: dict[str, int]) -> list[dict[str, Any]]:
-    counts["keys"] += len(rows)
-    counts["values"] += len(rows)
-    counts["bytes"] += sum(len(row.value) for row in rows)
-    now_ms = time.time_ns() // 1_000_000
-    return [
-        {
-            "key": row.key,
-            "value": row.value,
-            "version": row.version,
-            "expiry_ms": min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0,
+            for key in contexts
         }
-        for row in rows
-    ]
+        expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
+        expiring = [key for key in items if key in expiries and key not in failures]
+        options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
+        now_s = time.time()
+        left_s = {key: expiries[key] / 1000 - now_s for key in expiring}
+        # A Redis client may have set a longer lifetime than a put accepts.
+        left_s = {key: min(max(0.001, one), TTL_MAX_S) for key, one in left_s.items()}
+        puts = [
+            self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
+            for key in expiring
+        ]
+        others: dict[str | bytes, bytes]
+        others = {key: items[key] for key in items if key not in expiries and key not in failures}
+        many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
+        # Each expiring value needs its own put for its TTL. The client still batches these puts.
+        results = await asyncio.gather(many, *puts, return_exceptions=True)
+        for key, result in zip([None, *expiring], results, strict=True):
+            if isinstance(result, BatchError):
+                failures |= result.failures
+            elif isinstance(result, DynamoError) and key is not None:
+                failures[key] = result
+            elif isinstance(result, BaseException):
+                raise result
+        if failures:
+            raise BatchError(failures)

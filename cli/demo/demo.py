@@ -165,7 +165,7 @@ def _start_command() -> str:
 
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
-    from dynamo_ray.cluster import running
+    from dynamo_ray.actors.ray_cluster import local_ray
     from dynamo_ray.profiles.files import load_profile
 
     try:
@@ -174,7 +174,7 @@ def _end(starting: subprocess.Popen[bytes]) -> None:
         starting.kill()
     profile = load_profile(NAME)
     if profile is not None:
-        running.end(profile.ray)
+        local_ray.end(profile.ray)
 
 
 def _show(measures: Measurements) -> None:

@@ -1,40 +1,32 @@
-"""The `start`, `stop` and `node kill` commands. Each prints its plan before it acts."""
+"""The `start` command, which prints its plan, launches Ray if needed, and starts the members."""
 
 from __future__ import annotations
 
 import os
-import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
-
-import typer
+from typing import TYPE_CHECKING, Any, cast
 
 from .. import render
-from ..confirm import confirmed
-from ..connect import connected, name_of
-from ..exits import CommandError, Exit, UsageError
+from ..attach import attached_to
+from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
-from ..options import JSON, Change, Target, argument, flag, known_clusters, running_clusters
+from ..options import JSON, Change, argument, flag, known_clusters
 from . import redis_port
 from .setting_values import StartOptions
 from .start_options import SiteOptions, StartFlags
+from .stop import release_ray
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.directory import StartArguments
-    from dynamo_ray.cluster.lifecycle import Cluster
-    from dynamo_ray.core.membership.cluster_config import ClusterConfig
-    from dynamo_ray.errors import DynamoError
+    from dynamo_ray.cluster.start_arguments import StartArguments
     from dynamo_ray.profiles.files import Profile
     from dynamo_ray.redis.admin.status import RedisStatus
 
 DEFAULT_NAME = "default"
-
-NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_clusters)
 
 
 def start(
@@ -51,7 +43,7 @@ def start(
 
     If the data directory already exists, the cluster restarts with the same nodes and data.
     """
-    from dynamo_ray.profiles.files import starting
+    from dynamo_ray.profiles.locks import starting
 
     name = name or _name_to_start(site.data_dir)
     with nullcontext() if change.dry_run else starting(name, name, wait=exist_ok):
@@ -60,7 +52,8 @@ def start(
 
 def _name_to_start(folder: Path | None) -> str:
     from dynamo_ray.cluster.running import profile_of_running
-    from dynamo_ray.profiles.files import cluster_in, known_clusters
+    from dynamo_ray.profiles.files import cluster_in
+    from dynamo_ray.profiles.lookup import known_clusters
 
     if name_from_env := os.environ.get("DYNAMO_RAY_CLUSTER"):
         return name_from_env
@@ -84,20 +77,15 @@ def _name_to_start(folder: Path | None) -> str:
 def _start(
     name: str, flags: StartFlags, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
-    from dynamo_ray.cluster.directory import (
+    from dynamo_ray.cluster.directory import read_stored
+    from dynamo_ray.cluster.preparing import (
         check_encryption,
         check_host,
         check_not_running,
         check_writable,
-        read_stored,
     )
-    from dynamo_ray.profiles.files import (
-        check_mounted,
-        data_dir_to_start,
-        existing_ray,
-        load_profile,
-        load_stopped,
-    )
+    from dynamo_ray.profiles.files import existing_ray, load_profile, load_stopped
+    from dynamo_ray.profiles.lookup import check_mounted, data_dir_to_start
     from dynamo_ray.redis.admin.port_changes import check_free
 
     old = load_profile(name)
@@ -122,16 +110,16 @@ def _start(
             _set_following(name, old, follow, change)
         if port:
             render.log(f"cluster {name} is running already; only its Redis port is set")
-            if redis_port.set_port(_attached(name, old), port, change) is None:
+            if redis_port.set_port(attached_to(name, old), port, change) is None:
                 return None
         return _report_started(name, as_json)
     folder = site.data_dir or data_dir_to_start(name)
     check_mounted(name, folder)
     ray_address = existing_ray(site.ray_address)
     if ray_address:
-        from dynamo_ray.cluster import lifecycle
+        from dynamo_ray.cluster import launch
 
-        render.log(_plan(name, lifecycle.planned(flags.arguments(), folder, ray_address), folder))
+        render.log(_plan(name, launch.planned(flags.arguments(), folder, ray_address), folder))
     else:
         render.log(_plan(name, flags.arguments(), folder))
         check_not_running(folder, name)
@@ -185,7 +173,8 @@ def _normalised(address: str) -> str:
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    from dynamo_ray.cluster.directory import check_start, encryption_in, redis_port_in
+    from dynamo_ray.cluster.directory import encryption_in, redis_port_in
+    from dynamo_ray.cluster.preparing import check_start
     from dynamo_ray.core.membership.machines import one_machine_notice
 
     arguments = arguments.plain()
@@ -247,7 +236,7 @@ def _start_members(
 def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
-    from dynamo_ray.cluster import running
+    from dynamo_ray.actors.ray_cluster import local_ray
     from dynamo_ray.profiles.files import (
         Profile,
         load_profile,
@@ -257,14 +246,14 @@ def _start_with_ray(
     )
 
     if old and old.ray.get("started_here"):
-        _release_ray(name, old.ray)
+        release_ray(name, old.ray)
     with _spinner("starting Ray"):
-        instance = running.launch()
+        instance = local_ray.launch()
     ray = {**instance, "started_here": True}
     try:
         # Record the Ray instance first, so that `stop` can find it if this command is killed.
         note_start(Profile(name, "", [], "", str(folder.absolute()), instance["address"], ray))
-        running.use(instance)
+        local_ray.use(instance)
         with _spinner("starting the cluster"):
             begin(instance["address"])
         profile = load_profile(name)
@@ -273,10 +262,10 @@ def _start_with_ray(
         save_profile(replace(profile, ray=ray))
     except BaseException:
         with signals_ignored():
-            running.end(instance)
+            local_ray.end(instance)
             remove_profile(name)
         raise
-    running.leave(instance)
+    local_ray.leave(instance)
 
 
 @contextmanager
@@ -327,14 +316,14 @@ def _set_following(name: str, profile: Profile, replace_after_s: float, change: 
     from dynamo_ray.cluster import following
 
     if not change.dry_run:
-        following.change(_attached(name, profile).name, replace_after_s)
+        following.change(attached_to(name, profile).name, replace_after_s)
     verb, how = "would be" if change.dry_run else "is now", "on" if replace_after_s else "off"
     render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
 
 
 def _redis_of(profile: Profile) -> RedisStatus:
+    from dynamo_ray.cluster.by_address import status
     from dynamo_ray.cluster.directory import redis_port_in
-    from dynamo_ray.cluster.lifecycle import status
     from dynamo_ray.errors import DynamoError
     from dynamo_ray.redis.admin.status import RedisStatus
 
@@ -342,224 +331,3 @@ def _redis_of(profile: Profile) -> RedisStatus:
         if profile.data_dir and redis_port_in(Path(profile.data_dir)):
             return status(profile.addresses, profile.token).redis
     return RedisStatus()
-
-
-def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
-    """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
-    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
-    from dynamo_ray.profiles.files import nothing_runs, stopping
-
-    name = name or _name_to_stop(target)
-    if name is None:
-        return _report_stopped("", nothing_runs(), as_json)
-    profile = profile_of_running(name)
-    if profile is None and _is_stopped(name):
-        if not change.dry_run:
-            _remove_leftovers(name)
-        return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
-    instance = profile.ray if profile and profile.ray.get("started_here") else {}
-    others = [one.name for one in clusters_sharing(name, instance)] if instance else []
-    _check_known(name, profile)  # before the user is asked
-    plan = f"stop cluster {name}"
-    if others:
-        plan += f"; its Ray goes on for {', '.join(others)}"
-    elif instance:
-        plan += ", and the Ray that was started for it"
-    if not confirmed(change, plan):
-        return None
-    with stopping(name):
-        _stop(name, profile, instance, others)
-    clear_abandoned()
-    return _report_stopped(
-        name, f"{name} is stopped{_data_location(name)}", as_json, instance and not others
-    )
-
-
-def _name_to_stop(target: Target) -> str | None:
-    from dynamo_ray.cluster.running import unfinished_clusters
-    from dynamo_ray.errors import ClusterNotFoundError
-    from dynamo_ray.profiles.files import known_clusters
-
-    try:
-        return name_of(target)
-    except ClusterNotFoundError:
-        if not (known := known_clusters()):
-            raise
-    left = unfinished_clusters() or known
-    return left[0] if len(left) == 1 else None
-
-
-def _is_stopped(name: str) -> bool:
-    from dynamo_ray.profiles.files import (
-        data_dir_of,
-        existing_ray,
-        is_held,
-        known_clusters,
-        under_way,
-    )
-
-    is_known = name in known_clusters() and name not in under_way()
-    return is_known and not existing_ray() and not is_held(data_dir_of(name))
-
-
-def _remove_leftovers(name: str) -> None:
-    from dynamo_ray.cluster import running
-    from dynamo_ray.profiles.files import load_profile, load_stopped, remove_profile
-
-    left = load_profile(name) or load_stopped(name)
-    if left and left.ray.get("started_here"):
-        running.end(left.ray)
-    running.clear_abandoned()
-    remove_profile(name)
-
-
-def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
-    from dynamo_ray.cluster.running import is_alive, is_ray_mismatch, neighbours
-    from dynamo_ray.errors import DynamoError
-    from dynamo_ray.profiles.files import remove_profile
-
-    if not instance or is_alive(instance):
-        try:
-            cluster = _attached(name, profile)
-            unknown = {*neighbours(name)} - {*others} if instance else set()
-            if unknown:
-                raise CommandError(
-                    Exit.REFUSED,
-                    f"stopping cluster {name!r} would also stop other clusters on its Ray "
-                    f"instance; stop {', '.join(sorted(unknown))} first",
-                )
-            cluster.stop()
-        except DynamoError as error:
-            if others or is_ray_mismatch(error):  # Ray is shared, or has another version
-                raise
-            if not instance:
-                _check_gone(profile, error)
-            else:
-                render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
-    if instance:
-        _release_ray(name, instance)
-    remove_profile(name)
-
-
-def _check_gone(profile: Profile | None, error: DynamoError) -> None:
-    from dynamo_ray.cluster.running import any_listening
-    from dynamo_ray.errors import ClusterNotFoundError
-
-    if not isinstance(error, ClusterNotFoundError) or profile is None:
-        raise error
-    if any_listening(profile.addresses):
-        raise error
-    render.log(f"the cluster does not run any more ({error})", "dim")
-
-
-def _release_ray(name: str, instance: dict[str, Any]) -> None:
-    """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
-    from dynamo_ray.cluster import running
-    from dynamo_ray.cluster.running import transfer_ray
-
-    if transfer_ray(name, instance):
-        running.leave(instance)
-    else:
-        running.end(instance)
-
-
-def _data_location(name: str) -> str:
-    from dynamo_ray.profiles.files import data_dir_of, is_kept
-
-    return f"; its data stays{f' in {data_dir_of(name)}' if is_kept(name) else ''}"
-
-
-def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = False) -> None:
-    if as_json:
-        fields = {"schema": "dynamo_ray.stop/1", "name": name, "ray_ended": bool(ray_ended)}
-        return render.show_json(fields)
-    render.log(message)
-    if name:
-        render.log(f"`dynamo-ray start {name}` serves it again")
-    return None
-
-
-def attached(target: Target) -> Cluster:
-    from dynamo_ray.profiles.files import load_profile
-
-    name = name_of(target)
-    return _attached(name, load_profile(name))
-
-
-def _attached(name: str, profile: Profile | None) -> Cluster:
-    import dynamo_ray
-
-    _check_known(name, profile)
-    address = connect_ray(profile)
-    cluster = dynamo_ray.attach(name, ray_address=address)
-    check_identity(cluster.config, name, profile, address)
-    return cluster
-
-
-def _check_known(name: str, profile: Profile | None) -> None:
-    from dynamo_ray.profiles.files import missing
-
-    if not _ray_address(profile):
-        unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
-        raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
-
-
-def _ray_address(profile: Profile | None) -> str | None:
-    from dynamo_ray.profiles.files import existing_ray
-
-    instance = profile.ray if profile and "token_path" in profile.ray else {}
-    known = profile.ray_address if profile else None
-    return instance.get("address") or existing_ray() or known
-
-
-def connect_ray(profile: Profile | None) -> str | None:
-    from dynamo_ray.cluster import running
-
-    if profile and "token_path" in profile.ray:
-        running.use(profile.ray)
-    return _ray_address(profile)
-
-
-def check_identity(
-    config: ClusterConfig, name: str, profile: Profile | None, ray_address: str | None
-) -> None:
-    """Raise CommandError if the running cluster's id differs from the id in the saved profile."""
-    if profile and profile.cluster_id not in ("", config.cluster_id.hex()):
-        raise CommandError(
-            Exit.REFUSED,
-            f"the cluster {name!r} on Ray at {ray_address} is not the one that you started under "
-            "that name (their ids differ), so nothing was changed; check that RAY_ADDRESS points "
-            "to the right Ray cluster",
-        )
-
-
-async def kill(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for example n1.")],
-    target: Target,
-    change: Change,
-    as_json: bool = JSON,
-) -> None:
-    """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
-    from dynamo_ray.cluster import running
-
-    async with connected(target, members_only=True) as connection:
-        status = await connection.status()
-    found = next((one for one in status.nodes if one.name == node), None)
-    if found is None:
-        names = ", ".join(one.name for one in status.nodes)
-        raise UsageError(f"cluster {status.name} has no node {node!r}; its nodes are {names}")
-    if not found.pid:
-        raise CommandError(
-            Exit.REFUSED,
-            f"cannot kill {node}, because its process id is unknown (the node is {found.state}); "
-            "try again when `dynamo-ray status` shows that it is up",
-        )
-    if problem := running.kill_error(found):
-        raise CommandError(Exit.REFUSED, problem)
-    if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
-        return
-    os.kill(found.pid, signal.SIGKILL)
-    if as_json:
-        render.show_json({"schema": "dynamo_ray.kill/1", "node": node, "pid": found.pid})
-    else:
-        render.log(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from .. import render
-from ..cluster.lifecycle import attached
+from ..attach import attached
 from ..confirm import confirmed
 from ..exits import UsageError
 from ..options import JSON, Change, Target

@@ -1,23 +1,36 @@
-"""The `ring` and `ring plan` commands, which show partition ownership and preview changes to it."""
+"""The `ring` commands, which show who owns the partitions, and plan, start and track transfers."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .. import render
+from ..attach import attached
+from ..confirm import confirmed
 from ..connect import connected
-from ..exits import UsageError
-from ..options import JSON, Target, flag, option
+from ..exits import Exit, UsageError
+from ..options import JSON, Change, Target, flag, option
+from .changes import (
+    FORCE,
+    WAIT,
+    WAIT_ADVICE,
+    TransferBar,
+    preview_plan,
+    progress_bar,
+    report,
+    show_plan,
+)
 
 if TYPE_CHECKING:
-    from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.cluster.node_plans import Planner
     from dynamo_ray.core.membership.plan import Plan
     from dynamo_ray.core.membership.ring import Member, Ring
 
 Nodes = list[str]
+POLL_S = 1.0  # polling more often would take time from client requests on every member
 
 
 async def ring(
@@ -103,32 +116,6 @@ async def plan(
     await preview_plan(target, _planner_of(add or (), remove or (), replace or ()), show=show)
 
 
-async def preview_plan(
-    target: Target,
-    planner: Planner,
-    forced: bool = False,
-    show: Callable[[dict[str, Any]], None] = lambda shown: show_plan(shown, render.log),
-) -> dict[str, Any]:
-    """Compute a membership change with `planner`, print the plan, and return it as a dict.
-
-    Raises UnsafeChangeError if the change is unsafe, unless `forced` is true.
-    """
-    from dynamo_ray.cluster.node_plans import check_safety
-
-    async with connected(target, members_only=True) as connection:
-        current = connection.client.session.placement().ring
-        status = await connection.status()
-    planned = planner(current, _states(status))
-    shown = _plan_as_json(planned, status)
-    show(shown)
-    check_safety(planned, _states(status), status.w, forced)
-    return shown
-
-
-def _states(status: Status) -> dict[str, str]:
-    return {node.name: node.state for node in status.nodes}
-
-
 def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str]) -> Planner:
     from dynamo_ray.core.membership.plan import PlanError, plan
 
@@ -180,70 +167,71 @@ def _placeholder_id(name: str) -> bytes:
     return blake2b(name.encode(), digest_size=8).digest()
 
 
-def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
-    from dynamo_ray.cluster.node_plans import live_nodes, spread_warning, zone_notice
-    from dynamo_ray.core.membership.ring import by_name
+def commit(
+    target: Target, change: Change, force: bool = FORCE, wait: float = WAIT, as_json: bool = JSON
+) -> None:
+    """Rebalance the cluster, and wait until every node holds its share of the data.
 
-    members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
-    up = live_nodes(planned.before, _states(status))
-    gives, gets = (
-        Counter(getattr(m, role) for m in planned.moves) for role in ("giver", "receiver")
-    )
-    copy_bytes = _bytes_per_copy(planned, status)
-    nodes: list[dict[str, Any]] = [
-        {
-            "name": members[node].name,
-            "zone": members[node].zone,
-            "before": before,
-            "after": after,
-            "gives": gives[node],
-            "gets": gets[node],
-            "gets_bytes": round(gets[node] * copy_bytes),
-        }
-        for node, (before, after) in sorted(
-            planned.copies().items(), key=lambda one: by_name(members[one[0]])
-        )
+    Use this to finish a membership change that was interrupted.
+    """
+    from dynamo_ray.cluster.node_plans import balance_planner
+
+    cluster = attached(target)
+    plan = asyncio.run(preview_plan(target, balance_planner(), force))
+    if not confirmed(change, f"give every node of cluster {cluster.name} its share"):
+        return
+    with progress_bar(WAIT_ADVICE) as moved:
+        cluster.rebalance(force=force, timeout_s=wait, moved=moved)
+    report(as_json, "ring_commit", cluster, None, plan, f"the ring of {cluster.name} is balanced")
+
+
+async def transfers(
+    target: Target,
+    watch: bool = flag("Show the progress until all transfers are done."),
+    as_json: bool = JSON,
+) -> None:
+    """Show which partition replicas are moving between nodes. Exits with code 9 if any are."""
+    bar = TransferBar("moving", 1.0)
+    while True:
+        async with connected(target, members_only=True) as connection:
+            status = await connection.status()
+            requested = len(connection.client.session.placement().under_way)
+        # The view also counts moves whose giver is down or has not yet received the request.
+        left = max(requested, sum(node.handover.get("left", 0) for node in status.nodes))
+        if not watch or not left:
+            break
+        bar.moved(left, sum(node.handover.get("bytes", 0) for node in status.nodes))
+        await asyncio.sleep(POLL_S)
+    bar.clear()
+    giving = [
+        {"name": node.name, **node.handover}
+        for node in status.nodes
+        if node.handover.get("left") or node.handover.get("step")
     ]
-    return {
-        "schema": "dynamo_ray.ring_plan/1",
-        "name": status.name,
-        "copies": len(planned.before.slots),
-        "moves": len(planned.moves),
-        "bytes": round(len(planned.moves) * copy_bytes),
-        "nodes": nodes,
-        "w": status.w,
-        "unsafe_partitions": list(planned.under_replicated(up, status.w)),
-        "warning": spread_warning(planned) or zone_notice(planned),
-    }
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.transfers/1", "left": left, "giving": giving})
+    else:
+        _show_givers(left, giving)
+    if left:
+        raise SystemExit(Exit.DEGRADED)
 
 
-def _bytes_per_copy(planned: Plan, status: Status) -> float:
-    names = {m.name: m.node for m in planned.before.members}
-    copies = planned.copies()
-    answering: list[NodeStatus] = [node for node in status.nodes if node.pid]
-    slots = sum(copies[names[node.name]][0] for node in answering)
-    return sum(node.bytes for node in answering) / slots if slots else 0.0
-
-
-def show_plan(shown: dict[str, Any], show: Callable[..., None]) -> None:
+def _show_givers(left: int, giving: list[dict[str, Any]]) -> None:
+    if not left:
+        render.show("no copy of a partition is moving")
+        return
     rows = [
         (
             one["name"],
-            one["zone"] or "-",
-            str(one["before"]),
-            str(one["after"]),
-            str(one["gives"]),
-            str(one["gets"]),
-            render.size(one["gets_bytes"]),
+            "-" if one["partition"] is None else f"p{one['partition']}",
+            one["to"] or "-",
+            one["step"] or "waiting",
+            f"{one['left']:,}",
+            f"{one['keys']:,}",
+            render.size(one["bytes"]),
         )
-        for one in shown["nodes"]
+        for one in giving
     ]
-    heads = ("NODE", "ZONE", "COPIES", "AFTER", "GIVES", "GETS", "ABOUT")
-    render.show_table(heads, rows, right=(2, 3, 4, 5, 6), show=show)
-    share = shown["moves"] / shown["copies"]
-    show(
-        f"{shown['moves']} of {shown['copies']} copies move ({share:.1%}),"
-        f" about {render.size(shown['bytes'])}"
-    )
-    if shown["warning"]:
-        render.log(shown["warning"], "yellow")
+    heads = ("FROM", "PARTITION", "TO", "STEP", "LEFT", "KEYS SENT", "BYTES")
+    render.show_table(heads, rows, right=(4, 5, 6))
+    render.show(f"copies of partitions still to move: {left:,}")

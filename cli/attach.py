@@ -1,0 +1,80 @@
+"""Reaches a cluster through Ray, for the commands that start or stop members or need its secret."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .connect import name_of
+from .exits import CommandError, Exit
+from .options import Target
+
+if TYPE_CHECKING:
+    from dynamo_ray.admin.restore import ClusterInternals
+    from dynamo_ray.cluster.handle import Cluster
+    from dynamo_ray.core.membership.cluster_config import ClusterConfig
+    from dynamo_ray.profiles.files import Profile
+
+
+def attached(target: Target) -> Cluster:
+    from dynamo_ray.profiles.files import load_profile
+
+    name = name_of(target)
+    return attached_to(name, load_profile(name))
+
+
+def attached_to(name: str, profile: Profile | None) -> Cluster:
+    import dynamo_ray
+
+    check_known(name, profile)
+    address = connect_ray(profile)
+    cluster = dynamo_ray.attach(name, ray_address=address)
+    check_identity(cluster.config, name, profile, address)
+    return cluster
+
+
+def check_known(name: str, profile: Profile | None) -> None:
+    from dynamo_ray.profiles.lookup import missing
+
+    if not _ray_address(profile):
+        unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
+        raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
+
+
+def _ray_address(profile: Profile | None) -> str | None:
+    from dynamo_ray.profiles.files import existing_ray
+
+    instance = profile.ray if profile and "token_path" in profile.ray else {}
+    known = profile.ray_address if profile else None
+    return instance.get("address") or existing_ray() or known
+
+
+def connect_ray(profile: Profile | None) -> str | None:
+    from dynamo_ray.actors.ray_cluster import local_ray
+
+    if profile and "token_path" in profile.ray:
+        local_ray.use(profile.ray)
+    return _ray_address(profile)
+
+
+def check_identity(
+    config: ClusterConfig, name: str, profile: Profile | None, ray_address: str | None
+) -> None:
+    """Raise CommandError if the running cluster's id differs from the id in the saved profile."""
+    if profile and profile.cluster_id not in ("", config.cluster_id.hex()):
+        raise CommandError(
+            Exit.REFUSED,
+            f"the cluster {name!r} on Ray at {ray_address} is not the one that you started under "
+            "that name (their ids differ), so nothing was changed; check that RAY_ADDRESS points "
+            "to the right Ray cluster",
+        )
+
+
+def internals_of(name: str) -> ClusterInternals:
+    from dynamo_ray.cluster.handle import internals
+    from dynamo_ray.profiles.files import load_profile
+
+    profile = load_profile(name)
+    address = connect_ray(profile)
+    found = internals(name, address)
+    check_identity(found.config, name, profile, address)
+    return found

@@ -1,0 +1,73 @@
+"""The `restart` command, which restarts members one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
+from typing import TYPE_CHECKING
+
+from .. import render
+from ..attach import attached
+from ..confirm import confirmed
+from ..exits import CommandError, Exit
+from ..options import JSON, Change, Target, argument
+from .upgrade import WAIT
+
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.reconfiguring import Restart
+
+MEMBERS = argument("The members, for example n2 c1. By default, all.", metavar="MEMBER")
+
+
+def restart(
+    target: Target,
+    change: Change,
+    members: list[str] | None = MEMBERS,
+    wait: float = WAIT,
+    as_json: bool = JSON,
+) -> None:
+    """Restart members, one at a time.
+
+    The cluster keeps serving. Each restart waits until the cluster is healthy.
+    """
+    from dynamo_ray.cluster import reconfiguring
+
+    name = attached(target).name
+    confirm_and_restart(
+        name, partial(reconfiguring.restart, name, members or None, wait_s=wait), change, as_json
+    )
+
+
+def confirm_and_restart(
+    name: str, run: Callable[..., Restart], change: Change, as_json: bool
+) -> None:
+    plan = run(dry_run=True)
+    if not plan.members:
+        render.log(f"cluster {name} has these settings already")
+    # An interrupted change may have left something to clean up, even if no member restarts.
+    if confirmed(change, _describe(name, plan)) if plan.members else not change.dry_run:
+        try:
+            with render.print_logs("dynamo_ray.upgrade"):
+                plan = run(dry_run=False)
+        except KeyboardInterrupt as error:
+            message = "interrupted; the cluster keeps serving; run the same command again to finish"
+            raise CommandError(Exit.INTERRUPTED, message) from error
+        except TimeoutError as error:
+            raise CommandError(Exit.DEGRADED, str(error)) from error
+        if plan.changes:
+            render.log(f"all members of {name} have the new settings")
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.restart/1", "name": name, **asdict(plan)})
+
+
+def _describe(name: str, plan: Restart) -> str:
+    from dynamo_ray.core.setting_changes import ONLY_UP
+
+    lines = [
+        f"{setting}: {old} -> {new}{' (cannot be lowered again)' * (setting in ONLY_UP)}"
+        for setting, (old, new) in plan.changes.items()
+    ]
+    lines += [f"! {risk}" for risk in plan.risks]
+    rounds = f", in {plan.rounds} rounds" if plan.rounds > 1 else ""
+    return "\n".join([*lines, f"restart {', '.join(plan.members)} of cluster {name}{rounds}"])

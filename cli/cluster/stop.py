@@ -1,0 +1,149 @@
+"""The `stop` command, which also stops a Ray cluster that `start` has launched."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from .. import render
+from ..attach import attached_to, check_known
+from ..confirm import confirmed
+from ..connect import name_of
+from ..exits import CommandError, Exit
+from ..options import JSON, NAME, Change, Target
+
+if TYPE_CHECKING:
+    from dynamo_ray.errors import DynamoError
+    from dynamo_ray.profiles.files import Profile
+
+
+def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
+    """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
+    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
+    from dynamo_ray.profiles.locks import stopping
+    from dynamo_ray.profiles.lookup import nothing_runs
+
+    name = name or _name_to_stop(target)
+    if name is None:
+        return _report_stopped("", nothing_runs(), as_json)
+    profile = profile_of_running(name)
+    if profile is None and _is_stopped(name):
+        if not change.dry_run:
+            _remove_leftovers(name)
+        return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
+    instance = profile.ray if profile and profile.ray.get("started_here") else {}
+    others = [one.name for one in clusters_sharing(name, instance)] if instance else []
+    check_known(name, profile)  # before the user is asked
+    plan = f"stop cluster {name}"
+    if others:
+        plan += f"; its Ray goes on for {', '.join(others)}"
+    elif instance:
+        plan += ", and the Ray that was started for it"
+    if not confirmed(change, plan):
+        return None
+    with stopping(name):
+        _stop(name, profile, instance, others)
+    clear_abandoned()
+    return _report_stopped(
+        name, f"{name} is stopped{_data_location(name)}", as_json, instance and not others
+    )
+
+
+def _name_to_stop(target: Target) -> str | None:
+    from dynamo_ray.cluster.running import unfinished_clusters
+    from dynamo_ray.errors import ClusterNotFoundError
+    from dynamo_ray.profiles.lookup import known_clusters
+
+    try:
+        return name_of(target)
+    except ClusterNotFoundError:
+        if not (known := known_clusters()):
+            raise
+    left = unfinished_clusters() or known
+    return left[0] if len(left) == 1 else None
+
+
+def _is_stopped(name: str) -> bool:
+    from dynamo_ray.profiles.files import existing_ray
+    from dynamo_ray.profiles.locks import is_held, under_way
+    from dynamo_ray.profiles.lookup import data_dir_of, known_clusters
+
+    is_known = name in known_clusters() and name not in under_way()
+    return is_known and not existing_ray() and not is_held(data_dir_of(name))
+
+
+def _remove_leftovers(name: str) -> None:
+    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster import running
+    from dynamo_ray.profiles.files import load_profile, load_stopped, remove_profile
+
+    left = load_profile(name) or load_stopped(name)
+    if left and left.ray.get("started_here"):
+        local_ray.end(left.ray)
+    running.clear_abandoned()
+    remove_profile(name)
+
+
+def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
+    from dynamo_ray.cluster.running import is_alive, is_ray_mismatch, neighbours
+    from dynamo_ray.errors import DynamoError
+    from dynamo_ray.profiles.files import remove_profile
+
+    if not instance or is_alive(instance):
+        try:
+            cluster = attached_to(name, profile)
+            unknown = {*neighbours(name)} - {*others} if instance else set()
+            if unknown:
+                raise CommandError(
+                    Exit.REFUSED,
+                    f"stopping cluster {name!r} would also stop other clusters on its Ray "
+                    f"instance; stop {', '.join(sorted(unknown))} first",
+                )
+            cluster.stop()
+        except DynamoError as error:
+            if others or is_ray_mismatch(error):  # Ray is shared, or has another version
+                raise
+            if not instance:
+                _check_gone(profile, error)
+            else:
+                render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
+    if instance:
+        release_ray(name, instance)
+    remove_profile(name)
+
+
+def _check_gone(profile: Profile | None, error: DynamoError) -> None:
+    from dynamo_ray.cluster.running import any_listening
+    from dynamo_ray.errors import ClusterNotFoundError
+
+    if not isinstance(error, ClusterNotFoundError) or profile is None:
+        raise error
+    if any_listening(profile.addresses):
+        raise error
+    render.log(f"the cluster does not run any more ({error})", "dim")
+
+
+def release_ray(name: str, instance: dict[str, Any]) -> None:
+    """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
+    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster.running import transfer_ray
+
+    if transfer_ray(name, instance):
+        local_ray.leave(instance)
+    else:
+        local_ray.end(instance)
+
+
+def _data_location(name: str) -> str:
+    from dynamo_ray.profiles.lookup import data_dir_of, is_kept
+
+    return f"; its data stays{f' in {data_dir_of(name)}' if is_kept(name) else ''}"
+
+
+def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = False) -> None:
+    if as_json:
+        fields = {"schema": "dynamo_ray.stop/1", "name": name, "ray_ended": bool(ray_ended)}
+        return render.show_json(fields)
+    render.log(message)
+    if name:
+        render.log(f"`dynamo-ray start {name}` serves it again")
+    return None

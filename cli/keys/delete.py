@@ -1,0 +1,187 @@
+"""The `delete` command, which deletes one key, or all keys with a prefix."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from .. import render
+from ..confirm import confirmed
+from ..connect import connected
+from ..exits import CommandError, Exit, UsageError
+from ..options import (
+    EXACT,
+    IF_VERSION,
+    NO_KEY,
+    ONE_KEY,
+    Change,
+    Quorum,
+    Target,
+    W,
+    flag,
+    key_bytes,
+    option,
+)
+from . import exact as exactly
+from . import shared
+from .list_keys import key_space, keys_text, no_keys_text
+from .put import CONTEXT, condition, context_bytes, written_as_json
+from .trace import Output, tracing
+
+if TYPE_CHECKING:
+    from dynamo_ray.errors import DynamoError
+
+BATCH_KEYS = 1000
+SHOWN = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteOptions:
+    prefix: str | None = option(
+        "Delete all keys that begin with TEXT, after showing how many there are.", metavar="TEXT"
+    )
+    context: str | None = CONTEXT
+    force: bool = flag("Delete the key even if it holds a shared set, dict or flag.")
+    w: int | None = W
+    if_version: int | None = IF_VERSION
+
+
+async def delete(
+    target: Target,
+    quorum: Quorum,
+    output: Output,
+    change: Change,
+    deleting: DeleteOptions,
+    key: str | None = ONE_KEY,
+    exact: bool = EXACT,
+) -> None:
+    """Delete KEY. With --context, delete only the values seen by an earlier read.
+
+    With --exact --if-version N, delete the key only if its version is N. With --prefix, count the
+    keys that begin with TEXT, ask for confirmation, and delete them all.
+
+    A single KEY that holds a shared set, dict or flag is left unchanged (exit code 8), unless you
+    add --force.
+    """
+    options: dict[str, Any]
+    context, w, if_version = deleting.context, deleting.w, deleting.if_version
+    others = {"--context": context, "--write": w, "--strict": quorum.strict}
+    others |= {"--force": deleting.force}
+    is_exact = exactly.check_kind(exact, {"--if-version": if_version}, others)
+    if deleting.prefix is not None:
+        single_key = {"a KEY": key, "--context": context, "--if-version": if_version}
+        single_key |= {"--force": deleting.force or None}
+        wrong = [name for name, value in single_key.items() if value is not None]
+        if wrong or output.trace:
+            raise UsageError(
+                f"--prefix cannot be combined with {(*wrong, '--trace')[0]}; omit one of them"
+            )
+        options = {"timeout_s": quorum.timeout}
+        options |= {} if is_exact else {"w": w, "strict": quorum.strict}
+        await _delete_prefix(deleting.prefix, target, change, options, is_exact, output.as_json)
+        return
+    if key is None:
+        raise UsageError(NO_KEY)
+    if change.yes or change.dry_run:
+        raise UsageError("--yes and --dry-run need --prefix; omit them to delete a single key")
+    if is_exact:
+        options = condition(if_version)
+    else:
+        options = {"context": context_bytes(context), "w": w, "strict": quorum.strict}
+    with tracing(output.trace) as traces:
+        async with connected(target) as (client, _):
+            is_shown, message = not output.as_json, ""
+            if is_exact or deleting.force:
+                was_there = is_shown and await exactly.has_value(
+                    client, key, is_exact, quorum.timeout
+                )
+            else:
+                was_there = await shared.check_plain_write(client, key, None, quorum.timeout)
+            space: Any = client.with_options(trace=traces.callback)
+            with exactly.refusal_as_json(key, output.as_json):
+                written = await (space.exact if is_exact else space).delete(
+                    key_bytes(key), timeout_s=quorum.timeout, **options
+                )
+            if is_shown:
+                message = await exactly.deleted_text(
+                    client, key, is_exact, quorum.timeout, was_there
+                )
+        traces.report(message, key, written_as_json(written, is_exact), output.as_json)
+
+
+async def _delete_prefix(
+    prefix: str, target: Target, change: Change, options: dict[str, Any], exact: bool, as_json: bool
+) -> None:
+    """List the keys that start with `prefix`, ask for confirmation, and delete the listed keys.
+
+    `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
+    """
+    async with connected(target) as connection:
+        listing = key_space(connection, exact).keys(
+            key_bytes(prefix), timeout_s=options["timeout_s"]
+        )
+        found = await _collect(listing)
+    if found and not confirmed(
+        change, f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
+    ):
+        return
+    failures: dict[bytes, DynamoError] = {}
+    if found:
+        # Reconnect, because the user may have taken a long time to confirm.
+        async with connected(target) as connection:
+            failures = await _delete(key_space(connection, exact), found, options)
+    deleted = len(found) - len(failures)
+    if as_json:
+        fields = {**render.named("prefix", key_bytes(prefix)), "deleted": deleted}
+        render.show_json({"schema": "dynamo_ray.delete/1", **fields, "failed": len(failures)})
+    else:
+        done = f"deleted {keys_text(prefix, exact, deleted)}"
+        render.log(done if found else no_keys_text(prefix, exact))
+    if failures:
+        key, error = next(iter(failures.items()))
+        named = render.quoted(key.decode(errors="surrogateescape"))
+        raise CommandError(
+            Exit.FAILED,
+            f"{len(failures):,} keys were not deleted (for example {named}: {error}); "
+            "run the same command again to retry",
+        )
+
+
+async def _collect(listing: Any) -> list[bytes]:
+    found: list[bytes] = []
+    with render.Progress("looking", 0) as progress:
+        async for key in listing:
+            found.append(key)
+            if len(found) % BATCH_KEYS == 0:
+                progress.at(0, f"{len(found):,} keys")
+    return found
+
+
+def _sample(found: Sequence[bytes]) -> str:
+    ends = [*found[:SHOWN], *found[SHOWN:][-1:]]
+    some = [render.preview(key, 20) for key in ends]
+    return ", ".join(some) if len(found) <= SHOWN + 1 else f"{', '.join(some[:-1])}, … {some[-1]}"
+
+
+async def _delete(
+    space: Any, found: Sequence[bytes], options: dict[str, Any]
+) -> dict[bytes, DynamoError]:
+    from dynamo_ray.errors import BatchError
+
+    failures: dict[bytes, DynamoError] = {}
+    with render.Progress("deleting", len(found)) as progress:
+        for at in range(0, len(found), BATCH_KEYS):
+            try:
+                await space.delete_many(found[at : at + BATCH_KEYS], **options)
+            except BatchError as error:
+                failures |= error.failures
+            except asyncio.CancelledError:
+                raise CommandError(
+                    Exit.INTERRUPTED,
+                    f"the deletion was interrupted after {at:,} of {len(found):,} keys; "
+                    "run the same command again to delete the rest",
+                ) from None
+            progress.at(at, f"{at:,} keys")
+    return failures

@@ -1,0 +1,185 @@
+"""The `get` command, which prints the value of one key, or of all keys with a prefix."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from .. import render
+from ..connect import connected
+from ..exits import CommandError, Exit, UsageError
+from ..options import EXACT, NO_KEY, ONE_KEY, QUORUM, Quorum, Target, flag, key_bytes, option
+from . import exact as exactly
+from . import list_keys, shared
+from .trace import Output, tracing
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.results import Found
+
+MIN_CELLS = 20
+DEGRADED = "fewer owners than R answered; this is what they and stand-ins hold"
+
+
+@dataclass(frozen=True, slots=True)
+class GetOptions:
+    prefix: str | None = option(
+        "Print all keys that begin with TEXT, with their values.", metavar="TEXT", empty=True
+    )
+    r: int | None = option(
+        "Number of replicas that must answer the read. Defaults to the cluster's R.",
+        "-r",
+        "--read",
+        metavar="R",
+        min=1,
+        rich_help_panel=QUORUM,
+    )
+    every: bool = flag("Print every concurrent value, as lines of JSON.", "--all")
+
+
+async def get(
+    target: Target,
+    quorum: Quorum,
+    output: Output,
+    reading: GetOptions,
+    key: str | None = ONE_KEY,
+    exact: bool = EXACT,
+) -> None:
+    """Print the value of KEY, byte for byte; in a terminal, as readable text.
+
+    A shared set, dict or flag is printed as one line of JSON. If the key has several concurrent
+    values, lists them on stderr and exits with code 6. With --prefix, prints one line per matching
+    key: the key, a tab and the value.
+    """
+    others = {"--read": reading.r, "--all": reading.every, "--strict": quorum.strict}
+    is_exact = exactly.check_kind(exact, {}, others)
+    if reading.prefix:
+        if key is not None or output.trace:
+            wrong = "--trace" if key is None else "a KEY"
+            raise UsageError(f"--prefix cannot be combined with {wrong}; omit one of them")
+        await _get_prefix(reading, quorum, target, is_exact, output.as_json)
+        return
+    if key is None:
+        raise UsageError(NO_KEY)
+    with tracing(output.trace) as traces:
+        async with connected(target) as (client, _):
+            space: Any = client.with_options(trace=traces.callback)
+            options = {"r": reading.r, "strict": quorum.strict}
+            if is_exact:
+                space, options = space.exact, {}
+            found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **options)
+            elsewhere = ""
+            if not found.found:
+                elsewhere = await exactly.other_kind_advice(client, key, is_exact, quorum.timeout)
+        if not is_exact and found.degraded:
+            render.log(f"degraded: {DEGRADED}", "yellow")
+        siblings = [] if is_exact else shared.shown_siblings(found)
+        if problem := shared.problem_of(siblings):
+            render.log(f"note: {problem}", "yellow")
+        if output.as_json and is_exact:
+            render.show_json(exactly.found_as_json(key_bytes(key), found) | traces.as_json())
+        elif output.as_json:
+            render.show_json(found_as_json(key_bytes(key), found, siblings) | traces.as_json())
+        elif reading.every:
+            for position, one in enumerate(siblings):
+                render.show_json({"sibling": position, **one.as_json()}, pretty=False)
+        if not found.found:
+            raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
+        values = [found.value] if is_exact else shared.distinct_texts(siblings)
+        if len(values) == 1 and not (output.as_json or reading.every):
+            is_shared = bool(siblings and siblings[0].type_name)
+            render.show_value(values[0] + b"\n" * is_shared)
+        elif len(values) > 1 and not reading.every:
+            _list_values(key, siblings)
+
+
+def _list_values(key: str, siblings: list[shared.Shown]) -> NoReturn:
+    distinct = {one.sibling.value: one for one in siblings}
+    for position, (value, one) in enumerate(distinct.items()):
+        label = f"shared {one.type_name} " if one.type_name else ""
+        text = label + render.value_preview(one.text)
+        render.log(f"  {position}  {render.size(len(value)):>9}  {text}")
+    message = f"{render.quoted(key)} has {len(distinct)} concurrent values; print them with --all"
+    if shared.is_conflict(siblings):
+        force = " --force" if any(one.is_shared for one in siblings) else ""
+        message += f", or replace them with `put{force} --context`, using the context from"
+        message += " `get --json`"
+    raise CommandError(Exit.CONFLICT, message)
+
+
+async def _get_prefix(
+    reading: GetOptions, quorum: Quorum, target: Target, exact: bool, as_json: bool
+) -> None:
+    prefix, every = reading.prefix or "", reading.every
+    options = {} if exact else {"r": reading.r}
+    is_empty, is_degraded, ambiguous = True, False, 0
+    conflicts: list[bytes] = []
+    unreadable: dict[bytes, str] = {}
+    async with connected(target) as connection:
+        client = connection.client.with_options(strict=quorum.strict)
+        space: Any = client.exact if exact else client
+        with suppress(BrokenPipeError):  # the reader has closed the pipe
+            async for key, found in space.scan(
+                key_bytes(prefix), timeout_s=quorum.timeout, **options
+            ):
+                is_empty = False
+                siblings = [] if exact else shared.shown_siblings(found)
+                values = [found.value] if exact else shared.distinct_texts(siblings)
+                is_degraded |= not exact and found.degraded
+                if problem := shared.problem_of(siblings):
+                    unreadable[key] = problem
+                is_conflict = shared.is_conflict(siblings) and not every
+                if is_conflict:
+                    conflicts.append(key)
+                if as_json and exact:
+                    render.show_json(exactly.found_as_json(key, found), pretty=False)
+                elif as_json:
+                    render.show_json(found_as_json(key, found, siblings), pretty=False)
+                elif not is_conflict:
+                    ambiguous += _show(key, values)
+    if is_degraded:
+        render.log(f"degraded: of some keys {DEGRADED}", "yellow")
+    if ambiguous:
+        message = f"note: values with several lines, or keys with a tab ({ambiguous:,})"
+        render.log(f"{message}; --json keeps them apart", "yellow")
+    if unreadable:
+        key, problem = next(iter(unreadable.items()))
+        render.log(
+            f"note: {len(unreadable):,} shared value(s) are printed as stored, for example "
+            f"{render.preview(key)!r}: {problem}",
+            "yellow",
+        )
+    if is_empty:
+        raise CommandError(Exit.NOT_FOUND, list_keys.no_keys_text(prefix, exact))
+    if conflicts:
+        raise CommandError(
+            Exit.CONFLICT,
+            f"{len(conflicts):,} key(s) have several concurrent values, for example "
+            f"{render.preview(conflicts[0])!r}; use --all to print them",
+        )
+
+
+def _show(key: bytes, values: Sequence[bytes]) -> int:
+    if sys.stdout.isatty():
+        name = list_keys.printable(key)
+        width = max(MIN_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
+        for value in values:
+            render.show(f"{name}  {render.value_preview(value, width)}")
+        return 0
+    for value in values:
+        sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))
+    return sum(b"\n" in key + value or b"\t" in key for value in values)
+
+
+def found_as_json(key: bytes, found: Found, siblings: list[shared.Shown]) -> dict[str, Any]:
+    return {
+        **render.named("key", key),
+        "found": found.found,
+        "values": [one.as_json() for one in siblings],
+        "context": base64.b64encode(found.context).decode(),
+        "degraded": found.degraded,
+    }

@@ -1,0 +1,88 @@
+"""The `keys` command, which lists the keys with a given prefix."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import Any
+
+from .. import render
+from ..connect import Connection, connected
+from ..exits import CommandError, Exit
+from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_bytes, option
+
+PATTERN = "*"  # the wildcard of other stores, as in `keys 'cart:*'`
+
+
+async def keys(
+    target: Target,
+    prefix: str = argument(
+        "List the keys that begin with PREFIX; by default all.",
+        default="",
+        metavar="PREFIX",
+        empty=True,
+    ),
+    after: str | None = option("Begin with the first key after KEY.", metavar="KEY", empty=True),
+    limit: int | None = option("Print at most N keys.", metavar="N", min=1),
+    partial: bool = flag(
+        "Return partial results if too few nodes answer (exit code 9).", rich_help_panel=QUORUM
+    ),
+    timeout: float | None = TIMEOUT,
+    exact: bool = EXACT,
+    as_json: bool = JSON,
+) -> None:
+    """List the keys that begin with PREFIX, one per line, sorted bytewise.
+
+    The time taken depends on the number of matching keys, not on the total number of keys. With
+    --json, each line is a JSON object.
+    """
+    options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
+    async with connected(target) as connection:
+        found = key_space(connection, exact).keys(
+            key_bytes(prefix), after=key_bytes(after) if after else None, **options
+        )
+        is_empty = True
+        with suppress(BrokenPipeError):  # the reader has closed the pipe
+            async for key in found:
+                is_empty = False
+                if as_json:
+                    render.show_json(render.named("key", key), pretty=False)
+                else:
+                    _show(key)
+    if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
+        render.log(no_keys_text(prefix, exact))
+    if found.degraded:
+        raise CommandError(
+            Exit.DEGRADED,
+            "too few nodes answered, so some keys may be missing from the list; "
+            "check `dynamo-ray status`",
+        )
+
+
+def key_space(connection: Connection, exact: bool) -> Any:
+    return connection.client.exact if exact else connection.client
+
+
+def _show(key: bytes) -> None:
+    if not sys.stdout.isatty():
+        sys.stdout.buffer.write(key + b"\n")
+        return
+    render.show(printable(key))
+
+
+def printable(key: bytes) -> str:
+    text = key.decode(errors="backslashreplace")
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def no_keys_text(prefix: str, exact: bool) -> str:
+    why = f"; a prefix is not a pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
+    return f"there are no {keys_text(prefix, exact)}{why}"
+
+
+def keys_text(prefix: str, exact: bool, count: int | None = None) -> str:
+    kind, one = "exact " if exact else "", count == 1
+    number = "" if count is None else f"{count:,} "
+    return f"{number}{kind}key{'' if one else 's'} that begin{'s' if one else ''} with " + (
+        render.quoted(prefix)
+    )

@@ -1,0 +1,146 @@
+"""The warnings that `status` prints below its table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from .. import render
+
+if TYPE_CHECKING:
+    from dynamo_ray.admin.status import NodeStatus, Status
+
+
+def have_exact(nodes: Sequence[NodeStatus]) -> bool:
+    return any(node.exact.get("keys") for node in nodes)
+
+
+def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
+    from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
+
+    remarks = []
+    for node in known.nodes:
+        if node.state != "up":
+            why = why_down(known, node)
+            remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
+    for node in known.nodes:
+        remarks += _resource_warnings(node)
+        if lacking := node.exact.get("without_votes", 0):
+            remarks.append(
+                f"{node.name} does not vote on exact keys of {lacking:,} partitions yet: it copies "
+                "the votes that it lacks from their other owners; start those that are down"
+            )
+    remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
+    remarks += known.redis.problems + known.placement_problems + known.following.waiting
+    unable = sum(node.state in ("read-only", "full") for node in known.nodes)
+    if unable > len(known.nodes) - known.w:
+        remarks.append("new data is refused: fewer than W nodes have room; reads and deletes go on")
+    for up, partitions in copies.items():
+        if up < known.n:
+            is_refused = up < known.n // 2 + 1 and have_exact(known.nodes)
+            remarks.append(
+                f"{partitions} partitions have {up} of {known.n} owners up: "
+                + _availability(up, known.r, known.w)
+                + ", exact keys there are refused" * is_refused
+            )
+    waiting = sum(sum(node.hints.values()) for node in known.nodes)
+    if waiting:
+        remarks.append(f"{waiting:,} hints wait to be handed to their owners")
+    remarks += _advice(known)
+    lanes = [(node.name, node.lane) for node in known.nodes]
+    lanes += [(one["name"], one.get("lane", "")) for one in known.coordinators]
+    if slow := [name for name, lane in lanes if lane == "Python"]:
+        who = "all members" if len(slow) == len(lanes) else ", ".join(slow)
+        remarks.append(f"without the fast path, slower: {who} (`dynamo-ray version` says why)")
+    if any(one["name"] == TEMP_COORDINATOR for one in known.coordinators):
+        remarks.append(
+            f"{TEMP_COORDINATOR} stands in for a coordinator; if no upgrade is running, `dynamo-ray"
+            " upgrade` ends it"
+        )
+    return remarks + _versions(known) + _encryption(known)
+
+
+def _advice(known: Status) -> Iterator[str]:
+    members = [(node.name, node.advice) for node in known.nodes]
+    members += [(one["name"], one.get("advice", [])) for one in known.coordinators]
+    reporters: dict[str, list[str]] = {}
+    for name, advice in members:
+        for warning in advice:
+            text = warning.removeprefix(f"{name}: ")
+            reporters.setdefault(text, []).extend([name] * (text != warning))
+    for text, names in reporters.items():
+        yield f"{', '.join(names)}: {text}" if names else text
+
+
+def _versions(known: Status) -> list[str]:
+    runs: dict[str, list[str]] = {}
+    for node in known.nodes:
+        if node.pid:
+            runs.setdefault(node.version, []).append(node.name)
+    for one in known.coordinators:
+        if one.get("epoch"):
+            runs.setdefault(one.get("version", ""), []).append(one["name"])
+    if len(runs) < 2:
+        return []
+    who = "; ".join(f"{version or 'earlier'}: {', '.join(runs[version])}" for version in runs)
+    return [f"members run different versions ({who}); `dynamo-ray upgrade` continues the upgrade"]
+
+
+def _encryption(known: Status) -> list[str]:
+    names_by = names_by_encryption(known)
+    if not (names_by[True] and names_by[False]):
+        return []
+    names = ", ".join(names_by[False])
+    again = "repeat `dynamo-ray upgrade --encrypt` with the same value to continue"
+    return [f"not encrypted, unlike the others: {names}; {again}"]
+
+
+def names_by_encryption(known: Status) -> dict[bool, list[str]]:
+    members = [(node.name, node.tls) for node in known.nodes if node.pid]
+    members += [(one["name"], one.get("tls", {})) for one in known.coordinators if one.get("epoch")]
+    return {
+        encrypted: [name for name, tls in members if bool(tls) is encrypted]
+        for encrypted in (True, False)
+    }
+
+
+def why_down(known: Status, node: NodeStatus) -> str:
+    from dynamo_ray.profiles.restarts import problem_of
+
+    if node.state != "down":
+        return ""
+    return str(node.tls.get("problem", "")) or problem_of(known.name, node.name)
+
+
+def _describe_disk(disk: dict[str, Any]) -> str:
+    if not disk:
+        return "its disk is full, or fails; free some space"
+    free, reserve = disk["free"], disk["reserve"]
+    what = (
+        f"its disk is full, or fails ({render.size(free)} are left, {render.size(reserve)} needed)"
+    )
+    if missing := disk.get("missing", max(0, reserve - free)):
+        return f"{what}; free {render.size(missing)} of it, and the node goes on by itself"
+    return f"{what}; its log cannot be written, though there is room: check the disk"
+
+
+def _resource_warnings(node: NodeStatus) -> Iterator[str]:
+    if node.state == "read-only":
+        yield f"{node.name} takes no writes: {_describe_disk(node.disk)}"
+    memory = node.memory
+    if memory.get("is_nearly_full"):
+        used, limit = render.size(memory["used"]), render.size(memory["bound"])
+        text = f"{node.name} has {used} of {limit} of memory in use"
+        advice = "and nothing is evicted: delete keys, or add nodes"
+        if node.state == "full":
+            yield f"{text} and takes no new data: delete keys, or add nodes"
+        elif memory.get("lasts_s") is None:
+            yield f"{text}; when it is full it takes no new data, {advice}"
+        else:
+            yield f"{text}; at this growth it lasts {render.duration(memory['lasts_s'])}, {advice}"
+
+
+def _availability(up: int, r: int, w: int) -> str:
+    reads = "reads go on" if up >= r else "reads may miss writes (degraded) or be unavailable"
+    writes = "writes go on" if up >= w else "writes need stand-ins"
+    return f"{reads}, {writes}"

@@ -1,0 +1,186 @@
+"""The `node` commands, which add, drain, remove, replace, kill and snapshot storage nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from typing import Annotated
+
+import typer
+
+from .. import render
+from ..attach import attached
+from ..confirm import confirmed
+from ..connect import connected
+from ..exits import CommandError, Exit, UsageError
+from ..options import JSON, Change, Target, argument, option
+from .changes import FORCE, WAIT, WAIT_ADVICE, preview_plan, progress_bar, report
+
+STATUS = "`doubted` in `dynamo-ray status --json`"
+Node = Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for example n1.")]
+TIMEOUT_S = 600.0
+
+
+def add(
+    target: Target,
+    change: Change,
+    node: str | None = argument("Node name; by default the next free one.", metavar="[NODE]"),
+    zone: str = option("The zone that the node is in.", default="", metavar="ZONE"),
+    weight: float = option(
+        "The node's share of the data, relative to the others.", default=1.0, metavar="W", min=0
+    ),
+    force: bool = FORCE,
+    wait: float = WAIT,
+    as_json: bool = JSON,
+) -> None:
+    """Add a storage node and move its share of the data to it, while the cluster keeps serving."""
+    from dynamo_ray.cluster import node_changes
+    from dynamo_ray.cluster.node_plans import add_planner
+
+    cluster = attached(target)
+    site = node_changes.site_for(cluster.name, node, zone, weight)
+    name = site.member.name
+    plan = asyncio.run(preview_plan(target, add_planner(site.member), force))
+    warning = "; each key stays on one node only, and this cannot change" * (
+        cluster.config.settings.n == 1
+    )
+    if not confirmed(change, f"add node {name} to cluster {cluster.name}{warning}"):
+        return
+    with progress_bar(WAIT_ADVICE) as moved:
+        node_changes.join(cluster.name, site, force, wait, moved)
+    report(as_json, "node_add", cluster, name, plan, f"{name} has joined {cluster.name}")
+
+
+def drain(
+    target: Target,
+    change: Change,
+    node: Node,
+    weight: float = option(
+        "The node's new relative share of the data.", default=0.0, metavar="W", min=0
+    ),
+    force: bool = FORCE,
+    wait: float = WAIT,
+    as_json: bool = JSON,
+) -> None:
+    """Move all data off a node, for example before maintenance. Undo with --weight 1."""
+    from dynamo_ray.cluster.node_plans import weight_planner
+
+    cluster = attached(target)
+    plan = asyncio.run(preview_plan(target, weight_planner(node, weight), force))
+    which = f"node {node} of cluster {cluster.name}"
+    if not confirmed(change, f"give {which} the weight {weight:g}" if weight else f"drain {which}"):
+        return
+    with progress_bar(WAIT_ADVICE) as moved:
+        cluster.drain_node(node, weight=weight, force=force, timeout_s=wait, moved=moved)
+    message = f"{node} is drained; `dynamo-ray node drain {node} --weight 1` gives it data again"
+    if weight:
+        message = f"{node} has the weight {weight:g}, and holds its share of the data"
+    report(as_json, "node_drain", cluster, node, plan, message)
+
+
+def remove(
+    target: Target,
+    change: Change,
+    node: Node,
+    force: bool = FORCE,
+    wait: float = WAIT,
+    as_json: bool = JSON,
+) -> None:
+    """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
+    from dynamo_ray.cluster.node_plans import weight_planner
+
+    cluster = attached(target)
+    plan = asyncio.run(preview_plan(target, weight_planner(node, 0), force))
+    if not confirmed(change, f"remove node {node} from cluster {cluster.name}"):
+        return
+    again = f"run `dynamo-ray node remove {node}` again to finish the removal"
+    with progress_bar(again) as moved:
+        cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
+    message = f"{node} has left {cluster.name}; its directory is kept"
+    report(as_json, "node_remove", cluster, node, plan, message)
+
+
+def replace(
+    target: Target,
+    change: Change,
+    old: Annotated[str, typer.Argument(metavar="OLD", help="The name of the lost node.")],
+    by: str | None = option("The new node's name; by default the next free one.", metavar="NEW"),
+    force: bool = FORCE,
+    wait: float = WAIT,
+    as_json: bool = JSON,
+) -> None:
+    """Replace a permanently lost node with a new one. This cannot be undone."""
+    from dynamo_ray.cluster import node_changes
+    from dynamo_ray.cluster.node_plans import replace_planner
+
+    cluster = attached(target)
+    site = node_changes.site_for(cluster.name, by, old=old)
+    name = site.member.name
+    plan = asyncio.run(preview_plan(target, replace_planner(old, site.member, force), force))
+    if not confirmed(change, f"replace node {old} of cluster {cluster.name} by {name}, for good"):
+        return
+    notes: list[str] = []
+    with progress_bar(f"{STATUS} shows how much {name} still has to copy") as moved:
+        node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
+    for note in notes:
+        render.log(note, "yellow")
+    report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
+
+
+async def kill(
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for example n1.")],
+    target: Target,
+    change: Change,
+    as_json: bool = JSON,
+) -> None:
+    """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
+    from dynamo_ray.cluster import running
+
+    async with connected(target, members_only=True) as connection:
+        status = await connection.status()
+    found = next((one for one in status.nodes if one.name == node), None)
+    if found is None:
+        names = ", ".join(one.name for one in status.nodes)
+        raise UsageError(f"cluster {status.name} has no node {node!r}; its nodes are {names}")
+    if not found.pid:
+        raise CommandError(
+            Exit.REFUSED,
+            f"cannot kill {node}, because its process id is unknown (the node is {found.state}); "
+            "try again when `dynamo-ray status` shows that it is up",
+        )
+    if problem := running.kill_error(found):
+        raise CommandError(Exit.REFUSED, problem)
+    if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
+        return
+    os.kill(found.pid, signal.SIGKILL)
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.kill/1", "node": node, "pid": found.pid})
+    else:
+        render.log(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")
+
+
+def snapshot(
+    target: Target,
+    node: str | None = argument("The node's name; all by default.", metavar="NODE", empty=True),
+    wait: float = option(
+        "How long to wait.", default=TIMEOUT_S, metavar="SECONDS", min=0.1, max=86_400
+    ),
+    as_json: bool = JSON,
+) -> None:
+    """Take a snapshot on one storage node, or on all of them, and wait until it is written.
+
+    Nodes also take snapshots automatically. A recent snapshot speeds up the next restart.
+    """
+    taken = attached(target).snapshot(wait, nodes=[node] if node else None)
+    failed = sorted(name for name, one in taken.items() if "problem" in one)
+    if as_json:
+        render.show_json({"schema": "dynamo_ray.snapshot/1", "nodes": taken})
+    else:
+        for name, one in sorted(taken.items()):
+            if name not in failed:
+                written = f"{one['records']:,} records, {render.size(one['bytes'])}"
+                render.show(f"{name}: {written}, in {one['seconds']:.1f} s")
+    if failed:
+        reasons = "; ".join(f"{name}: {taken[name]['problem']}" for name in failed)
+        raise CommandError(Exit.FAILED if len(failed) == len(taken) else Exit.DEGRADED, reasons)

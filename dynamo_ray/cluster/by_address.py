@@ -1,0 +1,77 @@
+"""Queries of a cluster that need only its addresses and token, and no Ray."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing
+from typing import Any
+
+from dynamo_ray.admin.exact import scan_exact
+from dynamo_ray.admin.scan import scan as scan_keys
+from dynamo_ray.admin.status import Status
+from dynamo_ray.admin.status import status as query_status
+from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.cluster.connecting import (
+    ConnectArguments,
+    client_of,
+    credentials_of,
+    iterate,
+    open_async,
+    run_in_thread,
+)
+
+REPR_S = 2.0
+
+
+def status(addresses: Sequence[str], token: str) -> Status:
+    """Return the status of the cluster at these addresses, without using Ray."""
+
+    async def query() -> Status:
+        client = await open_async(arguments_for(addresses, token), members_only=True)
+        try:
+            return await query_status(client.session, credentials_of(token))
+        finally:
+            await client.close(0)
+
+    status: Status = run_in_thread(query())
+    return status
+
+
+async def count_nodes(addresses: Sequence[str], token: str) -> int:
+    client = await open_async(arguments_for(addresses, token, timeout_s=REPR_S), members_only=True)
+    try:
+        return len(client.session.placement().ring.members)
+    finally:
+        await client.close(0)
+
+
+def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterator[list[bytes]]:
+    """Yield all keys of the cluster at these addresses in pages, without using Ray.
+
+    Every key that W nodes acknowledged before the scan began is included. If W or more nodes do not
+    answer, keys could be missing, so UnavailableError is raised. With `exact`, yields the exact
+    keys instead; a majority of each partition's owners must then answer.
+    """
+
+    async def pages() -> AsyncGenerator[list[bytes], None]:
+        client = await open_async(arguments_for(addresses, token))
+        try:
+            scan_all = scan_exact if exact else scan_keys
+            async with aclosing(scan_all(client.session, credentials_of(token))) as found:
+                async for page in found:
+                    yield page
+        finally:
+            await client.close(0)
+
+    return iterate(pages())
+
+
+def client_at(addresses: Sequence[str], token: str, **defaults: Any) -> Client:
+    """Return a client of the cluster at these addresses, without using Ray."""
+    return client_of(arguments_for(addresses, token, **defaults))
+
+
+def arguments_for(addresses: Sequence[str], token: str, **defaults: Any) -> ConnectArguments:
+    return ConnectArguments(
+        address=",".join(addresses), token=token, defaults=tuple(sorted(defaults.items()))
+    )

@@ -1,0 +1,264 @@
+"""`Cluster`, the handle with which a program manages a running cluster."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+from collections.abc import Iterator, Sequence
+from typing import Any, Unpack, overload
+
+from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+from dynamo_ray.admin.status import Status
+from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
+from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.client.options import ClientOptions, T, TypedCodec
+from dynamo_ray.cluster import backups, start_arguments
+from dynamo_ray.cluster.arguments import plain_list, plain_text
+from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan, status
+from dynamo_ray.cluster.connecting import run_in_thread
+from dynamo_ray.cluster.node_changes import NodeChanges
+from dynamo_ray.cluster.running import end_leftover_ray, kill_error
+from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
+from dynamo_ray.codecs import CodecName
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.pool import AUTO, Scaling
+from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
+from dynamo_ray.profiles import files
+from dynamo_ray.redis.admin import port_changes as redis
+from dynamo_ray.redis.admin.status import RedisStatus
+
+
+class Cluster(NodeChanges):
+    """A handle for managing a running cluster, as returned by `start` and `attach`."""
+
+    def __init__(
+        self,
+        charter: ClusterConfig,
+        addresses: Sequence[str],
+        token: str,
+        data_dir: str = "",
+        node_memory: str = "",
+        encrypt: str = "",
+    ) -> None:
+        self.config = charter
+        self.name = charter.name
+        self.addresses = list(addresses)
+        self.token = token
+        self.data_dir = data_dir
+        self.node_memory = node_memory
+        self.encrypt = encrypt
+        self._owns_ray = self._is_stopped = False
+
+    @property
+    def charter(self) -> ClusterConfig:
+        """The cluster's id, name, settings and first nodes. The same as `config`."""
+        return self.config
+
+    @overload
+    def connect(self, *, codec: None = None, **options: Unpack[ClientOptions]) -> Client[bytes]: ...
+
+    @overload
+    def connect(self, *, codec: CodecName, **options: Unpack[ClientOptions]) -> Client[Any]: ...
+
+    @overload
+    def connect(self, *, codec: TypedCodec[T], **options: Unpack[ClientOptions]) -> Client[T]: ...
+
+    def connect(self, **options: Any) -> Client[Any]:
+        """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
+        from dynamo_ray.cluster.connecting import connect
+
+        where: dict[str, Any] = {"address": self.addresses, "token": self.token}
+        if options.keys() & {"coordination", "transport"}:
+            where = {"name": self.name}
+        client: Client[Any] = connect(**where, **options)
+        return client
+
+    def status(self) -> Status:
+        """Query every member and return the cluster's status. Takes at most about two seconds."""
+        return status(self.addresses, self.token)
+
+    def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
+        """Yield all keys in pages, each key once, including deleted keys.
+
+        With `exact`, yield the exact keys instead. Raises UnavailableError if too few nodes answer.
+        """
+        return scan(self.addresses, self.token, exact=exact)
+
+    def backup(self, uri: str | os.PathLike[str], *, exact: bool = True) -> str:
+        """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
+
+        With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
+        answer, and BackupError if the folder cannot be written.
+        """
+        arguments = arguments_for(self.addresses, self.token)
+        return backups.back_up(arguments, self.token, uri, bool_of("exact", exact))
+
+    def restore(
+        self,
+        backup: str | os.PathLike[str],
+        *,
+        overwrite: bool = False,
+        prefix: Key = b"",
+        dry_run: bool = False,
+    ) -> RestoreResult:
+        """Restore the keys that begin with `prefix` from a backup, and return a report.
+
+        By default the backup is merged: newer values are kept and deleted keys stay deleted, which
+        the report counts as `not_restored`. With `overwrite`, the backup's values replace all later
+        changes, without a confirmation. Keys that were created after the backup stay in either
+        case. With `dry_run`, only the report is returned. See docs/operating.md.
+
+        Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
+        and BackupRefusedError if it is damaged. After an UnavailableError or an interruption,
+        repeat the call.
+        """
+        overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)
+        start = key_bytes(prefix)
+        found = internals(self.name)
+        if found.config.cluster_id != self.config.cluster_id:
+            raise ClusterNotFoundError(
+                f"the name {self.name!r} now belongs to another cluster; attach to it again"
+            )
+        return backups.restore(found, backup, overwrite, start, dry_run)
+
+    def snapshot(
+        self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None
+    ) -> dict[str, dict[str, Any]]:
+        """Make all storage nodes, or those in `nodes`, write a snapshot of their data to disk.
+
+        Returns a dict per node name, with statistics such as `records`, `bytes`, `files` and
+        `seconds`, or with an error message under `problem`. If a node is already taking a snapshot,
+        the call waits for that one. After `timeout_s` the call returns, and unfinished snapshots
+        continue in the background. Raises BadRequestError for an unknown node name.
+        """
+        from dynamo_ray.actors import fleet
+
+        wanted = plain_list("nodes", nodes, 'a list of names, as ["n1"]', plain_text)
+        timeout_s = seconds_of("timeout_s", timeout_s)
+        if not 0 < timeout_s <= 86_400:
+            raise BadRequestError(
+                f"timeout_s is {timeout_s:g}; it must be above 0 and at most 86400"
+            )
+        known = fleet.member_names(self.name, fleet.NODE)
+        for name in wanted:
+            if name not in known:
+                raise BadRequestError(
+                    f"cluster {self.name!r} has no node {name!r}; its nodes are {', '.join(known)}"
+                )
+        return fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
+
+    def scale_coordinators(
+        self, count: int | str, *, host: str | None = None, dry_run: bool = False
+    ) -> Scaling:
+        """Change the number of coordinators to `count`; return which ones start and stop.
+
+        The number stays fixed until the cluster stops. "auto" restores the default, which on
+        several machines is one coordinator beside each node.
+
+        A fixed number of them are named c1 to cN. A coordinator that stops gets five seconds
+        to finish its requests, and its clients retry on the others. New coordinators listen at
+        `host`, by default the host of the existing ones. Clients notice the change within about
+        five seconds. With `dry_run`, only the plan is returned.
+
+        Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
+        """
+        from dynamo_ray.actors import fleet, pool, pool_setting
+
+        names = () if isinstance(count, str) and count == AUTO else coordinator_pool(count)
+        dry_run = bool_of("dry_run", dry_run)
+        place = fleet.locate(self.name)
+        plan = pool.plan(place, names or [*fleet.default_homes(place)])
+        if dry_run:
+            return plan
+        has_machines = any(member.machine for member in place.config.members)
+        check_no_host(host, has_machines)
+        pool_setting.set_automatic(place.config.cluster_id, has_machines and not names)
+        self.addresses = pool.scale(place, plan, host or place.host).addresses
+        files.save_addresses(self.name, self.config.cluster_id, self.addresses)
+        return plan
+
+    def redis_url(self) -> str:
+        """Return a URL for Redis clients, which contains the token; see `dynamo_ray.redis_url`."""
+        return self.status().redis.url_with(self.token)
+
+    def set_redis_port(self, port: int | str | None, *, dry_run: bool = False) -> RedisStatus:
+        """Serve Redis clients on `port`, or stop serving them if it is "off" or None.
+
+        No member restarts, and later starts keep the setting. Connections to the old port are
+        closed. Waits for the coordinators, and returns the new status; its `problems` are also
+        logged. With `dry_run`, only checks the change, and returns the current status.
+
+        Raises BadRequestError if no machine can listen on the port or a member's release is too
+        old, and SettingsError for an invalid port or a cluster with encrypt="secret".
+        """
+        return redis.change(
+            self.name, start_arguments.plain_port(port), bool_of("dry_run", dry_run)
+        )
+
+    def kill_node(self, name: str) -> int:
+        """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it.
+
+        Raises BadRequestError if the node does not run on this machine.
+        """
+        from dynamo_ray.actors.ray_cluster import log_filter
+
+        for node in self.status().nodes:
+            if node.name == name and node.pid:
+                if problem := kill_error(node):
+                    raise BadRequestError(problem)
+                log_filter.expect_members([node.pid])
+                os.kill(node.pid, signal.SIGKILL)
+                return node.pid
+        raise BadRequestError(
+            f"cluster {self.name!r} has no running node {name!r}; `dynamo-ray status` lists the"
+            " nodes"
+        )
+
+    def stop(self) -> None:
+        """Stop all members, keeping their data. Calling it again does nothing.
+
+        If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
+        shut down too, at the latest when this process exits.
+        """
+        from dynamo_ray.actors import fleet
+        from dynamo_ray.actors.ray_cluster import attaching
+
+        if self._is_stopped:
+            return
+        fleet.stop(list(fleet.members(self.name).values()))
+        if late := fleet.members(self.name):  # a coordinator may just have recreated a member
+            fleet.stop(list(late.values()))
+        files.remove_profile(self.name, ray_goes_on=True)
+        self._is_stopped = True
+        if fleet.clusters():
+            return
+        if self._owns_ray:
+            attaching.detach_ray()
+        else:  # this process may still have tasks in a Ray cluster that the command line launched
+            atexit.register(end_leftover_ray, self.name)
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def __repr__(self) -> str:
+        if self._is_stopped:
+            return f"Cluster({self.name!r}, stopped)"
+        try:  # the charter has only the first nodes, and any process can add or remove one
+            count = run_in_thread(count_nodes(self.addresses, self.token))
+        except DynamoError:
+            return f"Cluster({self.name!r}, not answering)"
+        return f"Cluster({self.name!r}, {count} node{'s' * (count != 1)})"
+
+
+def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
+    """Fetch the charter, view and secrets of the running cluster `name` from Ray."""
+    from dynamo_ray.actors import fleet
+    from dynamo_ray.actors.ray_cluster import attaching
+
+    attaching.attach_ray(ray_address)
+    place = fleet.locate(name)
+    return ClusterInternals(place.config, place.view, place.secrets)

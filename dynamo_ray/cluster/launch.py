@@ -1,0 +1,141 @@
+"""The steps of `start` that run in Ray: choosing the machines, and starting the members."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
+from dynamo_ray.cluster import directory, following, preparing
+from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.handle import Cluster
+from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.pool import with_leave_records
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.profiles import files
+from dynamo_ray.redis.admin import port_changes as redis
+
+_log = logging.getLogger("dynamo_ray.start")
+
+
+def machines(ray_address: str) -> list[Machine]:
+    from dynamo_ray.actors import placement
+    from dynamo_ray.actors.ray_cluster import attaching
+
+    attaching.attach_ray(ray_address)
+    return placement.machines()
+
+
+def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
+    """Return `arguments` with the machines that `start` would use. Changes nothing."""
+    from dynamo_ray.actors.ray_cluster import attaching
+
+    stored = directory.read_stored(folder)
+    if not (stored.spread if stored else arguments.spread):
+        return replace(arguments, machines=machines(ray_address))
+    attaching.attach_ray(ray_address)
+    arguments = with_machines(arguments, folder, None)
+    # `start` will choose other names for new disks.
+    shown = [replace(one, name=one.address) if one.is_new else one for one in arguments.machines]
+    return replace(arguments, machines=shown)
+
+
+def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
+    """Name the disks that a new cluster will use, unless it cannot be created."""
+    from dynamo_ray.actors import placement
+
+    if any(one.is_new for one in arguments.machines):
+        preparing.check_start(folder, name, arguments)
+        preparing.check_writable(folder)
+        used = {member.machine for member in arguments.config(name).members}
+        chosen = [one for one in arguments.machines if one.name in used]
+        placement.name_disks(str(folder.absolute()), chosen)
+
+
+def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> StartArguments:
+    from dynamo_ray.actors import placement
+
+    stored = directory.read_stored(folder)
+    if stored is None and arguments.spread and placement.has_labels():
+        arguments = replace(arguments, spread=False)  # the labels say which machines hold data
+    if not (stored.spread if stored else arguments.spread):
+        return replace(arguments, machines=_machines(host))
+    check_no_host(host, True)
+    path = str(folder.absolute())
+    placement.forget_disks(path)
+    if stored:
+        return replace(arguments, machines=placement.named_disks(path))
+    return replace(arguments, machines=placement.spread_machines(path, arguments.copies))
+
+
+def _machines(host: str | None) -> list[Machine]:
+    from dynamo_ray.actors import placement
+
+    machines = placement.machines()
+    check_no_host(host, bool(machines))
+    return machines
+
+
+def undo(stored: StoredCluster) -> None:
+    from dynamo_ray.actors import fleet, placement
+
+    name = stored.config.name
+    with suppress(DynamoError):
+        directory.undo(stored, placement.do_on)
+        if not fleet.member_names(name, fleet.NODE):  # `stop` needs the record if nodes remain
+            files.note_undone(name)
+
+
+def start_members(
+    stored: StoredCluster, host: str, names: Sequence[str], machines: Sequence[Machine]
+) -> Cluster:
+    from dynamo_ray.actors import fleet, placement, pool, pool_setting
+    from dynamo_ray.actors.ray_cluster import attaching
+
+    config, folder = stored.config, stored.folder.absolute()
+    machine_names = [machine.name for machine in machines] or [""]
+    present = stored.placement(machine_names, placement.do_on)
+    absent = preparing.absent_nodes(present, machines, attaching.ray_address(), stored.spread)
+    spread_dir = str(folder) if stored.spread else ""
+    place = fleet.ClusterInfo(
+        config, present.view, stored.secrets, stored.node_memory, stored.encrypt, spread_dir
+    )
+    homes = dict.fromkeys(names, "") or fleet.default_homes(place)
+    nodes: dict[str, Any] = {}
+    coordinators: list[Any] = []
+    try:
+        for m in present.ring.members:
+            nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
+            if m.name in absent:
+                _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
+        up = {name: handle for name, handle in nodes.items() if name not in absent}
+        described = fleet.wait_until_up(up)
+        _log.info("the nodes are up; starting %d coordinator%s", len(homes), "s" * (len(homes) > 1))
+        # The nodes' views may still list extra coordinators from an earlier start.
+        view = fleet.merged(View(), described.values())
+        view = with_leave_records(view, homes, time.time_ns() // 1_000_000)
+        fleet.send_view(list(up.values()), view)
+        redis.publish(stored)
+        following.publish(stored)
+        pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
+        coordinators, view = pool.begin(replace(place, view=view), homes, host)
+        if not names and any(member.machine for member in config.members):
+            pool_setting.set_automatic(config.cluster_id, True)
+        fleet.send_view([*up.values(), *coordinators], view)
+        directory.save_defaults(stored)
+        redis.wait_until_open(stored)
+    except BaseException:
+        # Otherwise Ray would restart the members of a cluster that is only half started.
+        uninterrupted(fleet.stop, [*nodes.values(), *coordinators])
+        raise
+    place = replace(place, view=view)
+    return Cluster(
+        config, place.addresses, place.token, str(folder), place.node_memory, place.encrypt
+    )

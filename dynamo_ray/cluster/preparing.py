@@ -1,0 +1,192 @@
+"""Checks that a cluster can start, and creates its data directory at the first start."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import secrets
+import socket
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryFile
+
+from dynamo_ray.actors.disk_names import RESTORE_SPREAD
+from dynamo_ray.cluster.directory import (
+    StoredCluster,
+    encryption_in,
+    holds_other_files,
+    is_running,
+    node_folders,
+    read_file,
+    read_stored,
+    save_defaults,
+    write_stored,
+)
+from dynamo_ray.cluster.start_arguments import OFF, StartArguments, secret_with_redis
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.setting_changes import differences
+from dynamo_ray.core.settings import SettingsError
+from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
+from dynamo_ray.storage.errors import StorageError
+from dynamo_ray.storage.ownership import check_ownership
+from dynamo_ray.wire.encryption import SECRET, check_method
+from dynamo_ray.wire.errors import CertificateError
+from dynamo_ray.wire.keys import SECRET_BYTES
+
+_log = logging.getLogger("dynamo_ray.start")
+
+
+def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterConfig | None:
+    """Check that a cluster can start in `folder`. Return its charter, or None if it would be new.
+
+    Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
+    """
+    stored = read_stored(folder, name)
+    encrypt, port = (stored.encrypt, stored.redis_port) if stored else ("", None)
+    if arguments.encrypted(encrypt) == SECRET and arguments.redis(port):
+        raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}")
+    if stored is None:
+        if folder.exists() and not folder.is_dir():
+            raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
+        if holds_other_files(folder):
+            raise DataDirectoryError(
+                f"{folder} is not empty and holds no {CONFIG_FILE}, so it is not a cluster's"
+                " directory; choose another data directory"
+            )
+        arguments.config(name)
+        return None
+    config = arguments.applied_to(stored.config)
+    for member in config.members:
+        try:
+            check_ownership(
+                folder / member.name, config.cluster_id, member.node, config.settings.partitions
+            )
+        except (StorageError, OSError) as error:
+            raise DataDirectoryError(str(error)) from error
+    return config
+
+
+def check_writable(folder: Path) -> None:
+    """Raise DataDirectoryError unless `folder` and the node directories in it are writable."""
+    place = folder.absolute()
+    while not place.exists() and place != place.parent:  # test the nearest existing parent
+        place = place.parent
+    nodes = node_folders(folder)
+    for one in (place, *nodes):
+        try:
+            with TemporaryFile(dir=one) as file:
+                file.write(b"x")
+        except OSError as error:
+            if nodes and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                continue  # existing nodes can still serve reads on a full disk
+            raise DataDirectoryError(
+                f"nothing can be written in {one} ({error.strerror}); choose another data"
+                " directory, or get write permission"
+            ) from error
+
+
+def create_or_read(folder: Path, name: str, arguments: StartArguments) -> StoredCluster:
+    """Return the settings and secrets of the cluster in `folder`, creating it if there is none.
+
+    If several processes create it at once, all get the cluster that the first one created.
+    """
+    check_start(folder, name, arguments)
+    if (stored := read_stored(folder, name)) is not None:
+        config = arguments.applied_to(stored.config)
+        for setting, values in differences(stored.config.settings, config.settings).items():
+            _log.warning("%s changes from %s to %s", setting, *values)
+        stored = replace(stored, config=config)
+        save_defaults(stored)  # before any member uses the new settings
+        memory = arguments.node_memory or stored.node_memory
+        encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
+        return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
+    config, secret = arguments.config(name), secrets.token_bytes(SECRET_BYTES)
+    memory, encrypt = arguments.node_memory, arguments.encrypted("")
+    created = StoredCluster(folder, config, [secret], True, memory, encrypt, arguments.redis(None))
+    created = replace(created, spread=arguments.spread)
+    if write_stored(created, overwrite=False):
+        return created
+    stored = read_file(folder / CONFIG_FILE, name)
+    arguments.check(stored.config)
+    return stored
+
+
+def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
+    """Raise SettingsError if this machine cannot use the encryption mode of a starting cluster.
+
+    Certificates are checked only if `host`, the address at which members will listen, is given.
+    """
+    encrypt = arguments.encrypted(encryption_in(folder))
+    try:
+        if host or encrypt == SECRET:
+            check_method(encrypt, host)
+    except CertificateError as error:
+        problem = str(error)
+        if not arguments.encrypt:
+            problem += (
+                f"; encrypt={encrypt!r} is from an earlier start: give another value, or {OFF!r}"
+            )
+        raise SettingsError(problem) from error
+
+
+def absent_nodes(
+    placement: Placement, machines: Sequence[Machine], ray_address: str, spread: bool = False
+) -> list[str]:
+    """Return the names of the storage nodes whose machines are not among `machines`.
+
+    Raises SettingsError if that is true of all nodes. `ray_address` is only for the error message.
+    """
+    present = {machine.name for machine in machines}
+    homes = {m.name: m.machine for m in placement.ring.members if m.machine}
+    name = placement.config.name
+    if not homes and len(machines) > 1:
+        raise SettingsError(
+            f"cluster {name!r} was created on one machine without the Ray label {MACHINE}, so its"
+            f" data cannot be located among the {len(machines)} machines of the Ray cluster at"
+            f" {ray_address}; use a Ray cluster that consists only of the original machine"
+        )
+    away = [node for node, machine in homes.items() if machine not in present]
+    if away and len(away) == len(homes):
+        advice = (
+            "start Ray on the machines that have these disks, mounted at the same path as before"
+            if spread
+            else f"start Ray on each with --labels={MACHINE}=NAME, where NAME is the machine's name"
+            f" in this list; {RESTORE_SPREAD}"
+        )
+        raise SettingsError(
+            f"the data of cluster {name!r} is on the machines"
+            f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray_address} has"
+            f" none of them; {advice}"
+        )
+    return away
+
+
+def check_not_running(folder: Path, name: str) -> None:
+    """Raise ClusterExistsError if nodes are running in `folder`."""
+    if not is_running(folder):
+        return
+    if load_profile(name) is None:
+        raise ClusterExistsError(
+            f"cluster {name!r} has nodes left running because its start was interrupted;"
+            f" stop them with `dynamo-ray stop {name}`"
+        )
+    raise ClusterExistsError(
+        f"cluster {name!r} is running already, in another Ray cluster; use `connect` to reach it,"
+        " or stop it first"
+    )
+
+
+def check_host(host: str) -> None:
+    """Raise BadRequestError if this machine cannot listen at `host`."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as one:
+            one.bind((host, 0))
+    except OSError as error:
+        raise BadRequestError(
+            f"members cannot listen at {host} ({error.strerror or error});"
+            " give an address of this machine"
+        ) from error

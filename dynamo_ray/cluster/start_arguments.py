@@ -1,0 +1,354 @@
+"""The arguments of `start`: their validation, and the cluster config that they describe."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dynamo_ray.cluster.arguments import (
+    plain_dict,
+    plain_list,
+    plain_number,
+    plain_text,
+    whole_number,
+    wrong_type_text,
+)
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.following import REPLACE_AFTER_S
+from dynamo_ray.core.membership.machines import (
+    CORES,
+    MACHINE,
+    ZONE,
+    Machine,
+    assign_machines,
+    local_node_count,
+    partitions_for,
+    zone_from,
+)
+from dynamo_ray.core.membership.pool import PoolError, pool_names
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.setting_changes import (
+    FIXED,
+    changed,
+    differences,
+    flat,
+    weakenings,
+    with_values,
+)
+from dynamo_ray.core.settings import Settings, SettingsError
+from dynamo_ray.errors import BadRequestError, WrongTypeError
+from dynamo_ray.server.host import MemoryBudget, cores
+from dynamo_ray.wire.certificates import RAY
+from dynamo_ray.wire.encryption import SECRET
+
+NODES = 5
+MIN_MEMORY = 128 * 2**20
+OFF = "off"
+ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certificates'
+MIN_REPLACE_S, MAX_REPLACE_S = 10, 30 * 86_400
+CANNOT_FOLLOW = (
+    "a cluster on one machine cannot follow Ray's machines; create it with --spread in a Ray"
+    " cluster of several machines, or omit --follow-machines"
+)
+PORTS = f'a number from 1 to 65535, or "{OFF}"'
+
+
+@dataclass(frozen=True, slots=True)
+class StartArguments:
+    settings: dict[str, Any]
+    nodes: int | None
+    zones: Sequence[str]
+    weights: Sequence[float]
+    machines: Sequence[Machine] = ()
+    node_memory: str = ""
+    nodes_per_machine: int | str | None = None
+    encrypt: str = ""
+    redis_port: int | str | None = None  # a number, OFF, or None if it was not given
+    spread: bool = False
+    follow_machines: float | None = (
+        None  # seconds until a replacement, 0 for off, None if not given
+    )
+
+    def plain(self) -> StartArguments:
+        """Validate these arguments of `start`, and return a copy that uses only built-in types."""
+        check_memory(self.node_memory)
+        check_encrypt(self.encrypt)
+        nodes = None if self.nodes is None else whole_number("nodes", self.nodes)
+        return replace(
+            self,
+            settings=plain_settings(self.settings),
+            nodes=nodes,
+            zones=plain_list("zones", self.zones, 'a list of names, as ["a", "b"]', plain_text),
+            weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
+            nodes_per_machine=self._plain_nodes_per_machine(),
+            redis_port=None if self.redis_port is None else plain_port(self.redis_port) or OFF,
+            follow_machines=plain_following(self.follow_machines),
+        )
+
+    def _plain_nodes_per_machine(self) -> int | str | None:
+        given = self.nodes_per_machine
+        if given is None or (isinstance(given, str) and given == CORES):
+            return given
+        if self.nodes is not None:
+            raise SettingsError("nodes and nodes_per_machine cannot be combined; give only one")
+        count = whole_number("nodes_per_machine", given, f"a whole number, or {CORES!r}")
+        if count < 1:
+            raise SettingsError(f"nodes_per_machine is {count}; give at least 1")
+        return count
+
+    @property
+    def copies(self) -> int:
+        usual = Settings().n
+        nodes = usual if self.nodes is None else max(1, self.nodes)
+        return int(self.settings.get("n", min(usual, nodes)))
+
+    def config(self, name: str) -> ClusterConfig:
+        """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
+        usual, copies = Settings(), self.copies
+        quorums = {"n": copies, "r": min(usual.r, copies), "w": min(usual.w, copies)}
+        settings = with_values(usual, quorums | self.settings)
+        if self.machines and "partitions" not in self.settings:
+            partitions = partitions_for(self.nodes or 1, settings.partitions, len(self.machines))
+            settings = replace(settings, partitions=partitions)
+        most = settings.partitions * settings.n
+        for what, given in (("nodes", self.nodes), ("nodes_per_machine", self.nodes_per_machine)):
+            if isinstance(given, int) and given > most:
+                raise SettingsError(
+                    f"{what} is {given:,}, but there are only {most} partition copies to"
+                    f" distribute ({settings.partitions} partitions times n={settings.n}), so some"
+                    " nodes would hold no data; use fewer nodes or more partitions"
+                )
+        places = self._places(settings.n)
+        count = len(places)
+        per_machine = "" if self.nodes_per_machine is None else str(self.nodes_per_machine)
+        if "partitions" not in self.settings:
+            settings = replace(settings, partitions=partitions_for(count, settings.partitions))
+        if self.weights and len(self.weights) != count:
+            raise SettingsError(
+                f"there are {len(self.weights)} weights for {count} nodes; give one per node"
+            )
+        members = tuple(
+            Member(os.urandom(8), f"n{i}", zone, weight, machine)
+            for i, ((zone, machine), weight) in enumerate(
+                zip(places, self.weights or [1] * count, strict=True), 1
+            )
+        )
+        return ClusterConfig(os.urandom(16), name, settings, members, per_machine)
+
+    def _places(self, copies: int) -> list[tuple[str, str]]:
+        """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
+        if self.follow_machines and not (self.machines or self.spread):
+            raise SettingsError(CANNOT_FOLLOW)
+        if self.spread and len(self.machines) < copies:
+            raise SettingsError(
+                f"each key needs n={copies} copies on separate machines, but --spread found"
+                f" {len(self.machines)} with a disk of its own; give the address of a Ray cluster"
+                " with more machines (--ray-address), lower n, or omit --spread"
+            )
+        if self.machines:
+            if self.zones:
+                raise SettingsError(
+                    f"the zones option cannot be used when Ray nodes have the label {MACHINE}, or"
+                    f" with --spread; omit it, and set the label {ZONE} on each Ray node instead"
+                )
+            machines = assign_machines(
+                self.machines, self.nodes, copies, self.nodes_per_machine or 1
+            )
+            return [(machine.zone, machine.name) for machine in machines]
+        count = NODES if self.nodes is None else self.nodes
+        if self.nodes_per_machine is not None:
+            count = local_node_count(cores(), copies, self.nodes_per_machine)
+        if count < copies:
+            raise SettingsError(
+                f"n is {copies} (copies per key), but there are only {count} nodes; use more nodes"
+                " or a smaller n"
+            )
+        return [(zone, "") for zone in self._zones(count)]
+
+    def check(self, config: ClusterConfig) -> None:
+        """Raise SettingsError if an argument differs from the charter of a running cluster."""
+        self._check_fixed(config)
+        changes = differences(config.settings, changed(config.settings, self.settings))
+        for name in sorted(changes.keys() & flat(self.settings).keys()):
+            actual, given = changes[name]
+            raise SettingsError(
+                f"cluster {config.name!r} runs with {name}={actual}, not {given}; omit the option,"
+                f" or change it without downtime: `dynamo-ray settings {name}={given}`"
+            )
+
+    def applied_to(self, config: ClusterConfig) -> ClusterConfig:
+        """Return the charter with which a stopped cluster starts. Raises SettingsError."""
+        self._check_fixed(config)
+        settings = changed(config.settings, self.settings)
+        # The arguments may come from a script that is older than the last change.
+        if weaker := "; ".join(weakenings(config.settings, settings)):
+            raise SettingsError(
+                f"{weaker}; start cluster {config.name!r} without that option, and if you do want"
+                " the change, make it with `dynamo-ray settings --force`"
+            )
+        return config.with_settings(settings)
+
+    def _check_fixed(self, config: ClusterConfig) -> None:
+        if self.follow_machines:
+            check_can_follow(config)
+        if self.spread and not any(member.machine for member in config.members):
+            raise SettingsError(
+                f"cluster {config.name!r} was created on one machine, and this cannot be changed;"
+                " omit --spread, or restore a backup into a new cluster"
+            )
+        for what, given, actual in self._pairs(config):
+            if given != actual:
+                raise SettingsError(
+                    f"cluster {config.name!r} was created with {what}={actual}, not {given}, and"
+                    " this cannot be changed; omit the option, or create another cluster"
+                )
+
+    def _pairs(self, config: ClusterConfig) -> Iterator[tuple[str, Any, Any]]:
+        members = config.members
+        if self.nodes is not None:
+            yield "nodes", self.nodes, len(members)
+        per_machine = str(self.nodes_per_machine or "")
+        if per_machine not in ("", config.nodes_per_machine):  # "cores" was resolved at creation
+            counts = sorted({*Counter(member.machine for member in members).values()})
+            yield "nodes_per_machine", per_machine, " and ".join(map(str, counts))
+        if self.zones:
+            yield "zones", self._zones(len(members)), [member.zone.strip() for member in members]
+        if self.weights:
+            yield "weights", list(self.weights), [member.weight for member in members]
+        for name, given in self.settings.items():
+            if name in FIXED:
+                yield name, given, getattr(config.settings, name)
+
+    def encrypted(self, before: str) -> str:
+        return encryption_mode(self.encrypt) if self.encrypt else before
+
+    def redis(self, before: int | None) -> int | None:
+        """Return the Redis port to start with (None for off); `before` is that of the last run."""
+        return before if self.redis_port is None else plain_port(self.redis_port)
+
+    def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
+        """Raise SettingsError if these arguments of `start` conflict with the running cluster.
+
+        `node_memory` and `encrypt` are the settings with which the cluster `name` is running.
+        """
+        if self.encrypted(encrypt) != encrypt:
+            raise SettingsError(
+                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; stop it"
+                " and start it with the new value, or switch without downtime: `dynamo-ray upgrade"
+                f" --encrypt {self.encrypt}`"
+            )
+        if self.node_memory not in ("", node_memory):
+            raise SettingsError(
+                f"cluster {name!r} runs with node_memory={node_memory or 'its default'}, not"
+                f" {self.node_memory}; stop it, and start it with the new value"
+            )
+
+    def _zones(self, count: int) -> list[str]:
+        try:
+            zones = list(map(zone_from, self.zones or [""]))
+        except ValueError as error:
+            raise SettingsError(str(error)) from error
+        return [zones[i % len(zones)] for i in range(count)]
+
+
+def check_encrypt(given: str) -> None:
+    """Raise SettingsError or WrongTypeError unless `given` is an encryption mode or a path."""
+    if not isinstance(given, str):
+        raise WrongTypeError(wrong_type_text("encrypt", given, ENCRYPTIONS))
+    if given not in ("", OFF, SECRET, RAY) and os.sep not in given:
+        raise SettingsError(
+            f"encrypt is {given!r}, which is not an encryption mode; give {ENCRYPTIONS}"
+        )
+
+
+def encryption_mode(given: str) -> str:
+    if os.sep in given:
+        return os.path.abspath(os.path.expanduser(given))
+    return "" if given == OFF else given
+
+
+def plain_port(given: int | str | None) -> int | None:
+    """Validate the Redis port `given`, and return it as an int, or None for off."""
+    if given is None or (isinstance(given, str) and given == OFF):
+        return None
+    port = whole_number("redis_port", given, PORTS)
+    if not 0 < port < 65_536:
+        raise SettingsError(f"redis_port is {port}; give {PORTS}")
+    return port
+
+
+def plain_following(given: object) -> float | None:
+    """Validate `follow_machines`, and return it as seconds until a replacement, or 0 for off."""
+    if given is None or isinstance(given, bool):
+        return None if given is None else REPLACE_AFTER_S * given
+    seconds = float(plain_number("follow_machines", given))
+    if seconds and not MIN_REPLACE_S <= seconds <= MAX_REPLACE_S:
+        raise SettingsError(
+            f"follow_machines is {seconds:g}; give {MIN_REPLACE_S} to {MAX_REPLACE_S:,} seconds"
+        )
+    return seconds
+
+
+def check_can_follow(config: ClusterConfig) -> None:
+    if not any(member.machine for member in config.members):
+        raise SettingsError(CANNOT_FOLLOW)
+
+
+def secret_with_redis(advice: str) -> SettingsError:
+    """Return the error for a Redis port together with encrypt="secret", ending with `advice`."""
+    return SettingsError(
+        f"a Redis port cannot be combined with encrypt={SECRET}, because Redis clients need"
+        f" certificates for TLS; {advice}"
+    )
+
+
+def check_memory(given: str) -> None:
+    """Raise SettingsError or WrongTypeError unless `given` is a valid `node_memory` setting."""
+    if not isinstance(given, str):
+        raise WrongTypeError(wrong_type_text("node_memory", given, 'text, as "2GB" or "50%"'))
+    if not given:
+        return
+    try:
+        bound = MemoryBudget(given).bound(1)
+    except ValueError as error:
+        raise SettingsError(str(error)) from error
+    if 0 < bound < MIN_MEMORY:
+        raise SettingsError(
+            f"a node's memory must be at least {MIN_MEMORY >> 20} MiB, because an empty node"
+            f" already uses about 100 MB; raise node_memory, which is {given!r}"
+        )
+
+
+def plain_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Convert settings to built-in types. Raises SettingsError if one has the wrong type."""
+    return {name: _plain_setting(name, value) for name, value in given.items()}
+
+
+def _plain_setting(name: str, given: Any) -> Any:
+    try:
+        if name not in ("limits", "times"):
+            return (plain_text if name == "durability" else whole_number)(name, given)
+        number = whole_number if name == "limits" else plain_number
+        parts = plain_dict(name, given)
+        return {part: number(f"{name}[{part!r}]", one) for part, one in parts.items()}
+    except WrongTypeError as error:
+        raise SettingsError(str(error)) from error
+
+
+def coordinator_pool(count: int | str) -> tuple[str, ...]:
+    try:
+        return pool_names(whole_number("coordinators", count))
+    except PoolError as error:
+        raise BadRequestError(str(error)) from error
+
+
+def check_no_host(host: str | None, has_machines: bool) -> None:
+    if has_machines and host is not None:
+        raise BadRequestError(
+            f"host={host} cannot be used when Ray nodes have the label {MACHINE}, or with --spread,"
+            " because each member then listens at the address of the Ray node that it runs on; omit"
+            " host"
+        )

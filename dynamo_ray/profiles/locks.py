@@ -1,0 +1,156 @@
+"""Lock files that keep two processes from starting or stopping one cluster at the same time."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple, TextIO
+
+from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
+from dynamo_ray.profiles.files import NAME_PATTERN, home
+
+TRIES, RETRY_S = 10, 0.01
+
+
+def is_held(folder: str | os.PathLike[str]) -> bool:
+    return any(map(_holder, Path(folder).glob("*/LOCK")))
+
+
+class StartStopLock(NamedTuple):
+    process: str
+    name: str
+    is_stop: bool
+
+    def __str__(self) -> str:
+        act = "stopped" if self.is_stop else "started"
+        return f"cluster {self.name!r} is being {act} right now by process {self.process}"
+
+
+@contextmanager
+def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
+    """Hold the lock that prevents concurrent startups of the cluster `name`.
+
+    `what` identifies the lock: it is the cluster's name or its data directory. If another process
+    holds the lock, block if `wait` is True, or else raise ClusterExistsError. Raises
+    DataDirectoryError if the lock file cannot be created.
+    """
+    path = _lock_path(what)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise DataDirectoryError(
+            f"cannot write to the profile directory {home()} ({error.strerror}); set"
+            " DYNAMO_RAY_HOME to a writable directory"
+        ) from error
+    try:
+        with os.fdopen(descriptor, "r+") as file:
+            try:
+                _lock(file, wait)
+            except BlockingIOError as error:
+                raise ClusterExistsError(
+                    f"cannot start or delete cluster {name!r} now, because"
+                    f" {_read_holder(file, name)}; try again later"
+                ) from error
+            except OSError:  # the file system does not support locks; continue without one
+                pass
+            # If the lock file was deleted while we waited, its lock protects nothing. In that case,
+            # start over with a new file.
+            with _record_holder(file, name) if _is_at(path, file) else starting(what, name, wait):
+                yield
+    finally:
+        _remove_unlocked()
+
+
+@contextmanager
+def stopping(name: str) -> Iterator[None]:
+    """Hold a cluster's lock file while it shuts down, so that other commands can see the shutdown.
+
+    If another process holds the lock, continue without it.
+    """
+    path = _lock_path(name)
+    with ExitStack() as stack:
+        with suppress(OSError):
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            file = stack.enter_context(path.open("a+"))
+            _lock(file, wait=False)
+            stack.enter_context(_record_holder(file, name, is_stop=True))
+        yield
+
+
+def holder_of(name: str) -> StartStopLock | None:
+    return _holder(_lock_path(name), name)
+
+
+def under_way() -> dict[str, StartStopLock]:
+    found = {}
+    # A lock file contains no name right after it is locked, or if an older release holds it.
+    with suppress(OSError):
+        for path in (home() / "starting").iterdir():
+            if (holder := _holder(path)) and NAME_PATTERN.fullmatch(holder.name):
+                found[holder.name] = holder
+    return found
+
+
+@contextmanager
+def _record_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
+    file.truncate(0)
+    file.write(f"{os.getpid()} {name}{' stops' if is_stop else ''}")
+    file.flush()
+    try:
+        yield
+    finally:
+        file.truncate(0)
+
+
+def _is_at(path: Path, file: TextIO) -> bool:
+    try:
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+def _remove_unlocked() -> None:
+    with suppress(OSError):
+        for path in (home() / "starting").iterdir():
+            with suppress(OSError), path.open() as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if _is_at(path, file):
+                    path.unlink()
+
+
+def _read_holder(file: TextIO, name: str) -> StartStopLock:
+    # Older releases wrote only the process id.
+    file.seek(0)
+    process, *rest = file.read().split() or ["?"]
+    return StartStopLock(process, rest[0] if rest else name, rest[1:] == ["stops"])
+
+
+def _lock(file: TextIO, wait: bool) -> None:
+    # Retry, because other processes lock the file briefly in order to read it.
+    for tries_left in range(TRIES, -1, -1):
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            return
+        except BlockingIOError:
+            if not tries_left:
+                raise
+            time.sleep(RETRY_S)
+
+
+def _holder(path: Path, name: str = "?") -> StartStopLock | None:
+    with suppress(OSError), path.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return _read_holder(file, name)
+    return None
+
+
+def _lock_path(what: str) -> Path:
+    return home() / "starting" / sha256(what.encode()).hexdigest()[:32]
