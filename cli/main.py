@@ -103,8 +103,8 @@ def _add_commands(application: typer.Typer) -> None:
         verify=backup.verify,
         restore=backup.restore,
     )
-    add(KEYS, get.get, put.put, delete.delete, list_keys.keys, exact.add)
-    add(KEYS, exact.renew, exact.wait, lock.lock, load.load, dump.dump)
+    add(KEYS, get.get, put.put, delete.delete, list_keys.keys, *exact.COMMANDS)
+    add(KEYS, lock.lock, load.load, dump.dump)
     add(DEMO, demo.demo, version.version)
     about = "Test a simulated cluster under injected faults."
     add_group(DEMO, "sim", about, sim.run, sim.soak)

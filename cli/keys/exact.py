@@ -201,3 +201,6 @@ def found_as_json(key: bytes, found: ExactFound) -> dict[str, Any]:
 def _value_fields(key: bytes, version: int, value: bytes | None) -> dict[str, Any]:
     fields = {"value": None} if value is None else render.named("value", value)
     return {**render.named("key", key), **fields, "version": version}
+
+
+COMMANDS = add, renew, wait

@@ -22,7 +22,7 @@ from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.long_polls import POLL_TIMEOUT_S
-from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll
+from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll, Notices
 from dynamo_ray.errors import ClosedError, DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.peers import Peer
@@ -200,7 +200,8 @@ class SessionWaits:
     def _on_polled(self, poll: ClientPoll, timer: asyncio.TimerHandle | None, outcome: Any) -> None:
         if timer is not None:
             timer.cancel()
-        if not self._machine.on_polled(poll, outcome, self._loop.time()):
+        reply = outcome if isinstance(outcome, Notices) else None
+        if not self._machine.on_polled(poll, reply, self._loop.time()):
             self._disconnect()
         self._schedule()
 

@@ -28,7 +28,7 @@ from dynamo_ray.client.transport.operations import (
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
-from dynamo_ray.core.client.attempts import has_writes
+from dynamo_ray.core.client.replies import has_writes
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced

@@ -11,7 +11,8 @@ from typing import Any, Protocol
 
 from dynamo_ray.client.transport.channels import Channel, Channels, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
-from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
+from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
+from dynamo_ray.core.client.replies import is_final
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.wire.errors import Failure
@@ -191,7 +192,7 @@ class Request:
         else:
             self._perform(effects)
 
-    def _perform(self, effects: list[Attempt | Answered]) -> None:
+    def _perform(self, effects: Effects[Channel]) -> None:
         for effect in effects:
             if isinstance(effect, Answered):
                 self._timer.cancel()
@@ -237,7 +238,7 @@ class Request:
         else:
             self._timer = loop.call_later(left_s, self._on_deadline)
 
-    def _send(self, effect: Attempt) -> None:
+    def _send(self, effect: Attempt[Channel]) -> None:
         if self._attempts.answered:
             return
         left_s = self._ends_at - GRACE_S - asyncio.get_running_loop().time()
@@ -266,9 +267,7 @@ class Request:
             )
         self._perform(self._on_message(channel, message, request or self._original))
 
-    def _on_message(
-        self, channel: Channel, message: Any, request: Any = None
-    ) -> list[Attempt | Answered]:
+    def _on_message(self, channel: Channel, message: Any, request: Any = None) -> Effects[Channel]:
         if isinstance(message, Refused) and message.code in NOT_STARTED:
             self._pool.mark_failed(channel)
             if message.code == Code.EXPIRED:

@@ -16,7 +16,7 @@ from dynamo_ray.client.transport.channels import Channel, Channels
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.client.attempts import (
+from dynamo_ray.core.client.replies import (
     count_of,
     is_strict,
     overloaded_rows,

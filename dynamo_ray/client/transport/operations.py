@@ -38,7 +38,7 @@ from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
-from dynamo_ray.core.client.attempts import columns_of, with_columns
+from dynamo_ray.core.client.replies import columns_of, with_columns
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
     ClientGet,

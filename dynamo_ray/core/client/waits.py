@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.deadlines import Deadlines
-from dynamo_ray.core.messages.long_polls import Subscription, is_failure
-from dynamo_ray.core.messages.watches import ClientPoll, Watch
+from dynamo_ray.core.messages.long_polls import Subscription
+from dynamo_ray.core.messages.watches import ClientPoll, Notices, Watch
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.01, 1.0
 MAX_READS = 500  # in flight, so that a crowd of waiters leaves room for other operations
@@ -39,7 +39,7 @@ class _Key(Generic[W]):
         self.new: dict[W, int] = {}  # the waiters that came after the last read began, with `after`
         self.waiting: dict[int, dict[W, None]] = {}  # the others, by `after`
         self.seen: int | None = None  # the version that was read last
-        self.error: Any = None  # of the last read
+        self.error: Exception | None = None  # of the last read
         self.is_reading = False
         self.read_at = self.pause_s = 0.0
 
@@ -83,7 +83,7 @@ class Waits(Generic[W]):
                 del one.waiting[after]
         self._drop_if_unused(key, one)
 
-    def last_error(self, key: bytes) -> Any:
+    def last_error(self, key: bytes) -> Exception | None:
         """Return the error of the key's last read, or None if it has not failed."""
         return self._keys[key].error
 
@@ -112,7 +112,7 @@ class Waits(Generic[W]):
         self._drop_if_unused(key, one)
         return ended
 
-    def on_read_failed(self, key: bytes, error: Any, may_retry: bool, now: float) -> list[W]:
+    def on_read_failed(self, key: bytes, error: Exception, may_retry: bool, now: float) -> list[W]:
         """Return the waiters that get the error."""
         one = self._end_read(key, error, now)
         ended = [] if may_retry else _pop_all(one, list(one.waiting))
@@ -121,7 +121,7 @@ class Waits(Generic[W]):
         self._drop_if_unused(key, one)
         return ended
 
-    def _end_read(self, key: bytes, error: Any, now: float) -> _Key[W]:
+    def _end_read(self, key: bytes, error: Exception | None, now: float) -> _Key[W]:
         one = self._keys[key]
         self._reads -= 1
         one.is_reading, one.error, one.read_at = False, error, now
@@ -157,11 +157,11 @@ class Waits(Generic[W]):
     def take_poll(self) -> ClientPoll:
         return self._subscription.next_poll()
 
-    def on_polled(self, poll: ClientPoll, outcome: Any, now: float) -> bool:
-        """Handle the outcome of a poll. Return False if another coordinator should be tried."""
+    def on_polled(self, poll: ClientPoll, outcome: Notices | None, now: float) -> bool:
+        """Handle the reply to a poll, or None if it failed. Return False to change coordinators."""
         if not self._subscription.is_open(poll.number):
             return True
-        if is_failure(outcome):
+        if outcome is None or outcome.is_lost:
             self.on_unsubscribed(now)
             return False
         self._backoff.reset()

@@ -11,7 +11,14 @@ import struct
 from bisect import bisect_left
 from typing import NamedTuple
 
-from dynamo_ray.core.messages.exact import IF_INTEGER, IF_PRESENT, End, Kind, if_absent_since
+from dynamo_ray.core.messages.exact import (
+    IF_INTEGER,
+    IF_PRESENT,
+    OPERATIONS,
+    End,
+    Kind,
+    if_absent_since,
+)
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 ID_BYTES = 16
@@ -21,7 +28,6 @@ MAX_RECENT_IDS = 1024
 MAX_AHEAD_MS = 86_400_000
 VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a restore
 NO_SUM = -(1 << 63)
-MIN_SUM, MAX_SUM = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
 # HEAD: flags, version, lifetime in ms, id of the write that set the lifetime, greatest id no longer
 # stored, number of entries.
@@ -177,35 +183,31 @@ def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]
         refusal = Result(written, content.shown, content.value)
         # A refused retry is stored, so that a delayed duplicate gets the same result.
         return _with_result(content, operation, refusal) if operation.again else content, refusal
-    total = written.value if operation.kind == Kind.ADD else None
+    total = written.value if OPERATIONS[operation.kind].is_numeric else None
     result = Result(End.DONE, written.version, total)
     return _with_result(written, operation, result), result
 
 
 def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
-    kind, value, condition, ttl_ms, id_, *_ = operation
-    version = content.version + 1
+    kind, given, condition, ttl_ms, id_, *_ = operation
+    definition, version = OPERATIONS.get(kind), content.version + 1
+    if definition is None or definition.new_value is None:
+        return End.REFUSED
     if kind == Kind.RESTORE:
         if content.has_history and content.version >= (condition or 0):
             return End.REFUSED
         version = max(version, (condition or 0) + VERSION_GAP)
     elif condition is not None and not _is_met(condition, content):
         return End.REFUSED
-    if kind == Kind.DELETE:
+    value = definition.new_value(content.value, given)
+    if isinstance(value, End):
+        return value
+    if value is None:
         return Content(None, version, 0, NO_ID, content.forgotten, content.done)
-    if kind == Kind.ADD:
-        total = _sum(content.value, value)
-        if total is None:
-            return End.NO_NUMBER
-        value = b"%d" % total
-    elif kind in (Kind.EXPIRE, Kind.RENEW):
-        if content.value is None:
-            return End.REFUSED
-        value = content.value
-    keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEEP_TTL
+    keeps_lifetime = content.value is not None if definition.keeps_ttl else ttl_ms == KEEP_TTL
     if keeps_lifetime:
         return Content(value, version, *content[2:])
-    since, is_punctual = (id_, kind in (Kind.SET, Kind.EXPIRE)) if ttl_ms else (NO_ID, False)
+    since, is_punctual = (id_, definition.for_redis) if ttl_ms else (NO_ID, False)
     return Content(value, version, ttl_ms, since, content.forgotten, content.done, is_punctual)
 
 
@@ -220,16 +222,6 @@ def _is_met(condition: int, content: Content) -> bool:
     # A tombstone is removed a minute after the last write, so older changes go unnoticed.
     is_unchanged = not content.has_history or condition == if_absent_since(content.version)
     return content.value is None and is_unchanged
-
-
-def _sum(held: bytes | None, amount: bytes | None) -> int | None:
-    total = 0
-    for text in (b"0" if held is None else held, amount or b"0"):
-        digits = text[1:] if text[:1] == b"-" else text
-        if not digits.isdigit() or len(digits) > 19:
-            return None
-        total += int(text)
-    return total if MIN_SUM <= total <= MAX_SUM else None
 
 
 def _stored_result(content: Content, id_: bytes) -> Result | None:

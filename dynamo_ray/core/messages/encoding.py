@@ -13,7 +13,8 @@ from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.exact import (
-    LATER_KINDS,
+    MAX_DIGITS,
+    OPERATIONS,
     Ballots,
     ClientExact,
     CutoffSet,
@@ -32,6 +33,7 @@ from dynamo_ray.core.messages.exact import (
     TransferRegisters,
     Vote,
     Voted,
+    is_number,
     level_of,
 )
 from dynamo_ray.core.messages.messages import (
@@ -150,9 +152,7 @@ _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
 _BYTES_OR_NONE = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
-_EXACT_KINDS = frozenset({*range(Kind.SET), *LATER_KINDS})  # those that a client may send
-_WITHOUT_VALUE = frozenset({Kind.GET, Kind.DELETE, Kind.RENEW})
-MAX_DIGITS = 19  # the most digits of a number that can be added
+_EXACT_KINDS = frozenset(kind for kind, one in OPERATIONS.items() if not one.for_redis)
 # Replaces the reply of a member that does not support exact keys.
 TOO_OLD = Refused(
     Code.TOO_OLD,
@@ -369,10 +369,10 @@ def _check_exact(message: ClientExact) -> None:
     if not message.keys:
         return
     if not _EXACT_KINDS.issuperset(message.kinds):
+        known = ", ".join(f"{kind:d} ({Kind(kind).name.lower()})" for kind in sorted(_EXACT_KINDS))
         raise BadMessageError(
             "a request for exact keys has the unknown operation code"
-            f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add),"
-            " 4 (restore) or 8 (renew)"
+            f" {min(set(message.kinds) - _EXACT_KINDS)}; use one of {known}"
         )
     # A backup may hold a longer lifetime, which a Redis client has set.
     most_ms = 2**63 if set(message.kinds) == {Kind.RESTORE} else TTL_MAX_MS
@@ -400,18 +400,17 @@ def _check_exact(message: ClientExact) -> None:
                 f"a request for an exact key has an operation id of {len(id_)} bytes; send"
                 f" {PUT_ID_BYTES} bytes with a write, and an empty id with a get"
             )
-        if (value is None) != (kind in _WITHOUT_VALUE):
-            problem = "lacks a value" if value is None else "has a value"
+        definition, problem = OPERATIONS[kind], ""
+        if (value is None) == definition.takes_value:
+            problem = "lacks a value" if value is None else "has a value, but takes none"
+        elif definition.needs_ttl and ttl_ms in (0, KEEP_TTL):
+            problem = "lacks a lifetime (TTL)"
+        if problem:
             raise BadMessageError(
-                f"a request to {Kind(kind).name.lower()} an exact key {problem}; send a value with"
-                " a put, add or restore, and none with a get, delete or renew"
+                f"a request to {Kind(kind).name.lower()} an exact key {problem}; fix the client"
+                " that sent it"
             )
-        if kind == Kind.RENEW and ttl_ms in (0, KEEP_TTL):
-            raise BadMessageError(
-                "a request to renew an exact key lacks a lifetime (TTL); fix the client that"
-                " sent it"
-            )
-        if kind == Kind.ADD and not is_number(value or b""):
+        if definition.is_numeric and not is_number(value or b""):
             raise BadMessageError(
                 "the amount to add to an exact key is invalid; pass a decimal integer of up to"
                 f" {MAX_DIGITS} digits"
@@ -453,11 +452,6 @@ def _check_range(message: ClientRange) -> None:
             "the field `exact` of a request to list keys is not a boolean; fix the client that"
             " sent it"
         )
-
-
-def is_number(text: bytes) -> bool:
-    digits = text[1:] if text[:1] == b"-" else text
-    return digits.isdigit() and len(digits) <= MAX_DIGITS
 
 
 def _check_put(message: ClientPut) -> None:

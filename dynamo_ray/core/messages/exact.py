@@ -3,7 +3,7 @@
 An operation has a kind, a value and a condition. The condition is the version number that the key
 must have: 0 means that the key must be absent, and None accepts any version.
 
-The Redis server in a coordinator also uses the negative conditions and the kinds from SET on. A
+The Redis server in a coordinator also uses the negative conditions and some kinds of its own. A
 node below the feature level REDIS refuses those conditions, and treats SET as a PUT.
 
 Nodes of those releases treat any kind that they do not know as a PUT. So a request with a later
@@ -12,7 +12,7 @@ kind has an extra field, `Operate.level`, which makes them reject it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import starmap
 from typing import ClassVar, NamedTuple
@@ -21,6 +21,7 @@ from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Failure
 from dynamo_ray.core.values import value
 
+MAX_DIGITS, MAX_SUM = 19, (1 << 63) - 1  # of a number that can be added; of a sum, without sign
 IF_PRESENT = -1
 """The condition that the key has a value."""
 IF_INTEGER = -2
@@ -33,6 +34,8 @@ def if_absent_since(version: int) -> int:
 
 
 class Kind(IntEnum):
+    """The operations on exact keys. Each has a row in OPERATIONS."""
+
     GET = 0
     PUT = 1
     DELETE = 2
@@ -54,16 +57,6 @@ class Kind(IntEnum):
     """Give the key's value a new lifetime, which is a lease. An absent key is refused."""
 
 
-READS = frozenset({Kind.GET, Kind.INSPECT})
-LATER_KINDS: Mapping[int, Level] = {Kind.RENEW: Level.MORE_EXACT}
-"""The feature level of each kind that was added after the level REDIS."""
-
-
-def level_of(kinds: Iterable[int]) -> int:
-    """Return the feature level that these kinds need, or 0 if none of them is in LATER_KINDS."""
-    return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
-
-
 class End(IntEnum):
     """The outcome of an operation on an exact key."""
 
@@ -76,6 +69,59 @@ class End(IntEnum):
     """
     NO_NUMBER = 2
     """An add failed, because the key's value is not an integer or the sum would overflow."""
+
+
+def is_number(text: bytes) -> bool:
+    digits = text.removeprefix(b"-")
+    return digits.isdigit() and len(digits) <= MAX_DIGITS
+
+
+def _given(held: bytes | None, given: bytes | None) -> bytes | None:
+    return given
+
+
+def _held(held: bytes | None, given: bytes | None) -> bytes | End:
+    return End.REFUSED if held is None else held
+
+
+def _sum(held: bytes | None, given: bytes | None) -> bytes | End:
+    held, given = b"0" if held is None else held, given or b"0"
+    if is_number(held) and is_number(given) and abs(total := int(held) + int(given)) <= MAX_SUM:
+        return b"%d" % total
+    return End.NO_NUMBER
+
+
+class Definition(NamedTuple):
+    """What an operation takes and does. Validation, upgrades, owners and the simulator use this."""
+
+    level: Level
+    new_value: Callable[[bytes | None, bytes | None], bytes | End | None] | None = None
+    """Maps the key's value and the given one to the new value, or to a refusal. None for a read."""
+    takes_value: bool = False
+    needs_ttl: bool = False
+    keeps_ttl: bool = False  # the given TTL applies only if the key was absent
+    is_numeric: bool = False  # it takes a decimal integer, and returns the new value
+    for_redis: bool = False  # clients may not send it, and its TTL has no drift margin
+
+
+OPERATIONS: Mapping[int, Definition] = {
+    Kind.GET: Definition(Level.EXACT),
+    Kind.PUT: Definition(Level.EXACT, _given, takes_value=True),
+    Kind.DELETE: Definition(Level.EXACT, lambda held, given: None),
+    Kind.ADD: Definition(Level.EXACT, _sum, takes_value=True, keeps_ttl=True, is_numeric=True),
+    Kind.RESTORE: Definition(Level.EXACT, _given, takes_value=True),
+    Kind.SET: Definition(Level.REDIS, _given, takes_value=True, for_redis=True),
+    Kind.EXPIRE: Definition(Level.REDIS, _held, for_redis=True),
+    Kind.INSPECT: Definition(Level.REDIS, for_redis=True),
+    Kind.RENEW: Definition(Level.MORE_EXACT, _held, needs_ttl=True),
+}
+READS = frozenset(kind for kind, one in OPERATIONS.items() if one.new_value is None)
+LATER_KINDS = {kind: one.level for kind, one in OPERATIONS.items() if one.level > Level.REDIS}
+
+
+def level_of(kinds: Iterable[int]) -> int:
+    """Return the feature level that these kinds need, or 0 if none of them is in LATER_KINDS."""
+    return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 
 @value

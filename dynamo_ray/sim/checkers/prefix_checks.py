@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import OPERATIONS, End, Kind
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.sim.checkers.history import OK, History, Read, Write, decode
 from dynamo_ray.sim.checkers.linearizable import NoResult
@@ -154,7 +154,7 @@ def _wrong_exact(
         if not page.covers(key):
             continue
         begun = [one for one in history.get(key, ()) if _may_be_done(one, page)]
-        puts = [one for one in begun if one.kind in (Kind.PUT, Kind.ADD)]
+        puts = [one for one in begun if OPERATIONS[one.kind].takes_value]
         ends = [one for one in begun if one.kind is Kind.DELETE or one.ttl_ms]
         if key not in page.done.keys:
             whole = (one for one in puts if one.kind is Kind.PUT and not one.ttl_ms)

@@ -14,6 +14,7 @@ from dynamo_ray.core.messages.exact import (
     ClientExact,
     FetchExact,
     Forget,
+    Kind,
     ListBallots,
     Operate,
     RecoverRegisters,
@@ -64,9 +65,9 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
     """
     if level < MIN_LEVELS.get(kind, Level.FIRST):
         return Refused(Code.BAD_REQUEST, unknown_kind(kind))
-    if level < Level.MORE_EXACT and kind in (ClientExact.KIND, Operate.KIND):
+    if level < level_of(Kind) and kind in (ClientExact.KIND, Operate.KIND):
         message = message_of(kind, fields)
-        if message is not None and level_of(message.kinds):
+        if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
         message = message_of(kind, fields)

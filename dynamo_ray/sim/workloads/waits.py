@@ -1,4 +1,4 @@
-"""A simulated run in which clients also renew exact keys and wait for their changes.
+"""A simulated run in which clients also wait for exact keys, and use all of LATER_KINDS on them.
 
 A wait that returns counts as a get in the key's history, which must be linearizable. Once the
 faults have ended, no wait may have missed a change, idle waits may cause no requests, and a write,
@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from traceback import format_exception
 
 from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, End, Kind
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.redis.sim.clients import RedisWorkload
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
@@ -60,13 +60,15 @@ class WaitingWorkload(ExactWorkload):
             worker.start(self._follow_all(worker))
 
     def _operation(self, worker: ExactWorker, key: bytes, kind: Kind) -> ExactCall:
-        if kind is not Kind.RENEW:
+        if kind not in LATER_KINDS:
             return super()._operation(worker, key, kind)
         known = self._known.get((worker.name, key)) if worker.rng.random() < 0.5 else None
-        return ExactCall(worker.name, key, kind, None, known or None, worker.rng.randint(1, 2000))
+        value = b"%d" % worker.rng.randint(1, 9) if OPERATIONS[kind].takes_value else None
+        ttl_ms = worker.rng.randint(1, 2000) if OPERATIONS[kind].needs_ttl else 0
+        return ExactCall(worker.name, key, kind, value, known or None, ttl_ms)
 
     def _write_kinds(self) -> tuple[Kind, ...]:
-        return *super()._write_kinds(), Kind.RENEW
+        return *super()._write_kinds(), *map(Kind, LATER_KINDS)
 
     async def _follow_all(self, worker: ExactWorker) -> None:
         await asyncio.gather(*[self._follow(worker, key) for key in self.keys])

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.client.attempts import ROUNDS, Answered, Attempt, Attempts, merge_replies
+from dynamo_ray.core.client.attempts import ROUNDS, Answered, Attempt, Attempts
+from dynamo_ray.core.client.replies import merge_replies
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import (

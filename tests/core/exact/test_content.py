@@ -13,8 +13,6 @@ from dynamo_ray.core.exact.content import (
     ID_RETENTION_MS,
     MAX_AHEAD_MS,
     MAX_RECENT_IDS,
-    MAX_SUM,
-    MIN_SUM,
     NO_ID,
     VERSION_GAP,
     Content,
@@ -27,7 +25,14 @@ from dynamo_ray.core.exact.content import (
     lifetime_of,
     pruned,
 )
-from dynamo_ray.core.messages.exact import IF_INTEGER, IF_PRESENT, End, Kind, if_absent_since
+from dynamo_ray.core.messages.exact import (
+    IF_INTEGER,
+    IF_PRESENT,
+    MAX_SUM,
+    End,
+    Kind,
+    if_absent_since,
+)
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 U64 = st.integers(0, (1 << 64) - 1)
@@ -109,8 +114,8 @@ def test_operation_gives_the_expected_answer_and_content(
         (b"0", b"%d" % MAX_SUM, MAX_SUM),
         (b"1", b"%d" % MAX_SUM, None),
         (b"%d" % MAX_SUM, b"-1", MAX_SUM - 1),
-        (b"0", b"%d" % MIN_SUM, MIN_SUM),
-        (b"-1", b"%d" % MIN_SUM, None),
+        (b"0", b"%d" % -MAX_SUM, -MAX_SUM),
+        (b"-1", b"%d" % -MAX_SUM, None),
         (b"", b"1", None),
         (b"1.5", b"1", None),
         (b" 1", b"1", None),

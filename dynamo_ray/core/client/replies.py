@@ -1,0 +1,177 @@
+"""Inspects the replies to requests for many keys, and combines several of them key by key."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeGuard
+
+from dynamo_ray.core.messages.encoding import unknown_kind
+from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, level_of
+from dynamo_ray.core.messages.messages import (
+    ALWAYS_REFUSED,
+    ClientGet,
+    ClientPut,
+    Code,
+    Failure,
+    GetDone,
+    PutDone,
+    Refused,
+    degraded_of,
+    with_rows,
+)
+
+KeyRequest = ClientGet | ClientPut | ClientExact
+KeyReply = GetDone | PutDone | ExactDone | Refused
+
+# The answer of a coordinator whose release has no exact keys. Another one may be newer.
+UNKNOWN_KIND = Refused(Code.BAD_REQUEST, unknown_kind(ClientExact.KIND))
+
+COLUMNS: Mapping[type, tuple[str, ...]] = {
+    ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
+    ClientGet: ("keys",),
+    ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
+    PutDone: ("contexts",),
+    GetDone: ("states", "seals", "flags"),
+    ExactDone: ("ends", "versions", "values", "left_ms"),
+}
+
+NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
+
+
+def is_unsupported(message: ClientExact, reply: KeyReply) -> bool:
+    """True if `reply` may mean that the coordinator's release lacks an operation in `message`."""
+    if not isinstance(reply, Refused) or reply.code != Code.BAD_REQUEST:
+        return False
+    return reply == UNKNOWN_KIND or bool(level_of(message.kinds))
+
+
+def has_writes(message: KeyRequest) -> bool:
+    if isinstance(message, ClientExact):
+        return any(kind != Kind.GET for kind in message.kinds)
+    return isinstance(message, ClientPut)
+
+
+def is_strict(message: KeyRequest) -> bool:
+    return isinstance(message, ClientExact) or message.options.strict
+
+
+def columns_of(reply: Any) -> dict[str, Sequence[Any]]:
+    return {name: getattr(reply, name) for name in COLUMNS[type(reply)]}
+
+
+def with_columns(
+    reply: Any, failures: Sequence[Failure], columns: Mapping[str, Sequence[Any]], **others: Any
+) -> Any:
+    if isinstance(reply, GetDone):
+        others["degraded"] = degraded_of(columns["flags"])
+        columns = {name: column for name, column in columns.items() if name != "flags"}
+    return replace(reply, failures=failures, **columns, **others)
+
+
+def count_of(reply: Any) -> int:
+    return len(getattr(reply, COLUMNS[type(reply)][0]))
+
+
+def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
+    """Mark the rejected exact-key writes in `reply` as "outcome unknown", unless `are_final`.
+
+    A rejection, such as a failed condition, is not final while a duplicate of the write is in
+    flight and could still succeed.
+    """
+    rows = () if are_final else [row for row, end in enumerate(reply.ends) if end != End.DONE]
+    failed = {failure.index for failure in reply.failures}
+    open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
+    if not open_ends:
+        return reply
+    return replace(reply, failures=tuple(sorted([*reply.failures, *open_ends])))
+
+
+def is_stored(reply: KeyReply) -> TypeGuard[PutDone]:
+    """True if `reply` reports stored puts, and no failure that another attempt could avoid."""
+    return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
+
+
+def failed_rows(reply: PutDone) -> set[int]:
+    return {failure.index for failure in reply.failures}
+
+
+def is_final(reply: KeyReply) -> bool:
+    if isinstance(reply, Refused):
+        return reply.code in ALWAYS_REFUSED
+    return not reply.failures or all(f.code in ALWAYS_REFUSED for f in reply.failures)
+
+
+def merge_replies(first: Any, second: Any) -> Any:
+    """Combine two answers to the same request. A key succeeds if it succeeded in either."""
+    if isinstance(first, Refused) or isinstance(second, Refused):
+        return second if isinstance(first, Refused) else first
+    failed = {failure.index for failure in first.failures}
+    failures = tuple(failure for failure in second.failures if failure.index in failed)
+    only_first = {failure.index for failure in second.failures} - failed
+    second_columns, columns = columns_of(second), {}
+    for name, column in columns_of(first).items():
+        pairs = enumerate(zip(column, second_columns[name], strict=True))
+        columns[name] = [a if row in only_first else b for row, (a, b) in pairs]
+    clock = {"clock": max(first.clock, second.clock)} if isinstance(second, ExactDone) else {}
+    return with_columns(second, failures, columns, **clock)
+
+
+def unavailable_rows(reply: KeyReply) -> list[int]:
+    if isinstance(reply, Refused):
+        return []
+    return [failure.index for failure in reply.failures if failure.code in NO_QUORUM]
+
+
+def select_rows(message: Any, rows: Sequence[int]) -> Any:
+    if len(rows) == len(message.keys):
+        return message
+    return with_rows(message, COLUMNS[type(message)], rows)
+
+
+def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool) -> Any:
+    """Return `reply` with the results at the indexes `rows` replaced by those in `retry_reply`.
+
+    `strict` is True if the request did not count stand-ins towards its quorum.
+    """
+    affected = set(rows)
+    failures = [failure for failure in reply.failures if failure.index not in affected]
+    failures += [failure._replace(index=rows[failure.index]) for failure in retry_reply.failures]
+    if strict and isinstance(reply, GetDone):
+        # Earlier releases flag the whole reply as degraded if any key failed.
+        reply = replace(reply, degraded=False)
+    columns = {name: list(column) for name, column in columns_of(reply).items()}
+    for name, cells in columns_of(retry_reply).items():
+        for row, cell in zip(rows, cells, strict=True):
+            columns[name][row] = cell
+    clock = {"clock": max(reply.clock, retry_reply.clock)} if isinstance(reply, ExactDone) else {}
+    return with_columns(reply, tuple(sorted(failures)), columns, **clock)
+
+
+def mark_unknown(reply: Any, rows: Sequence[int]) -> Any:
+    return _with_failures(reply, rows, code=Code.UNKNOWN)
+
+
+def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
+    return _with_failures(reply, rows, code=refusal.code, text=refusal.text)
+
+
+def refused_reply(message: KeyRequest, refusal: Refused) -> Any:
+    count = len(message.keys)
+    failures = tuple(Failure(row, refusal.code, 0, 0, refusal.text) for row in range(count))
+    if isinstance(message, ClientPut):
+        return PutDone([None] * count, failures)
+    if isinstance(message, ClientExact):
+        zeros = [0] * count
+        return ExactDone(zeros, zeros, [None] * count, zeros, 0, failures)
+    return GetDone([None] * count, [b""] * count, False, failures)
+
+
+def overloaded_rows(reply: Any) -> list[int]:
+    return [failure.index for failure in reply.failures if failure.code == Code.OVERLOADED]
+
+
+def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> Any:
+    affected = set(rows)
+    failures = [f._replace(**how) if f.index in affected else f for f in reply.failures]
+    return replace(reply, failures=tuple(failures))
