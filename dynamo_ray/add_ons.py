@@ -1,36 +1,141 @@
-"""Registers the data that add-ons keep in the store, for the code that handles all keys alike.
+"""Registers the exact keys of the add-ons, which restores keep whole and the Redis port protects.
 
-The store imports add-ons only in files of this name. The others are in client/,
-server/coordinator/, admin/, cluster/ and sim/.
+    first_seen   dynamo-ray:first-seen:…                               first_seen/logic/keys.py
+    Redis        dynamo-ray:script:SHA1                                redis/commands/scripts.py
+    datasets     dynamo-ray:columns:PREFIX                             rows/catalog.py
+    LangGraph    PREFIX/head/THREAD, PREFIX/turn/THREAD[/RUN],         langgraph/layout.py
+                 PREFIX/data/THREAD/AREA/…, PREFIX/item/…/!NAME,
+                 PREFIX/piece/HASH/VERSION/NAME/INDEX
+
+The user chooses LangGraph's prefix, so some of its keys have names like those of other programs,
+such as `repository/head/main`. Only their values tell them apart. They are described here, because
+the package langgraph/ cannot be imported on a machine without LangGraph.
+
+A *composite* is a set of `first_seen`, or a thread or item of LangGraph, whose keys make sense only
+together. Readers start at its *root* key (id, head, item), which leads to its *parts* (log, data,
+piece).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from enum import Enum, auto
+from hashlib import sha256
 
-from dynamo_ray.crdt import payloads
-from dynamo_ray.crdt.logic import header
-from dynamo_ray.resolvers import Sibling
+from dynamo_ray.first_seen.logic.keys import ID_PREFIX, LOG_PREFIX, PREFIX, logs_of, set_of_log
 
-
-class MergingType(NamedTuple):
-    """A type of value in ordinary keys whose siblings merge, without a resolver or codec."""
-
-    magic: bytes  # begins every such value
-    matches: Callable[[bytes], bool]
-    contents: Callable[[bytes], object]  # decodes a value, or raises WrongTypeError
-    merged: Callable[[Iterable[bytes]], bytes]
-    # Merges the siblings of this type among others, if they are readable and fit in a size.
-    compacted: Callable[[tuple[Sibling, ...], int | None], tuple[Sibling, ...]]
-    check_plain: Callable[[Sequence[bytes]], None]  # raises unless a put may replace these values
+SETS_PREFIX = PREFIX
+SCRIPTS_PREFIX = b"dynamo-ray:script:"
+COLUMNS_PREFIX = b"dynamo-ray:columns:"
+TURN_MARK = "dynamo-ray:turn:"  # begins the value of a turn's lease
+# LangGraph lists the keys under these, and would fail on those of another program.
+RESERVED = tuple(b"langgraph/%b/" % kind for kind in b"head turn data item piece".split())
+RANDOM_DIGITS, SET_DIGITS, SHA1_DIGITS, SHA256_DIGITS = 20, 32, 40, 64
+_HASH_MARK = b"\xff\xff"  # before the hash that ends a shortened key
+_ITEM_START = b'{"format":'
+_LENGTH_BYTES = {0xD9: 1, 0xDA: 2, 0xDB: 4}  # after each of msgpack's tags for a long string
 
 
-SHARED = MergingType(
-    header.MAGIC,
-    header.is_shared,
-    payloads.shared_contents,
-    payloads.merged_payload,
-    payloads.compacted,
-    payloads.check_plain,
-)
+class KeyKind(Enum):
+    SET_ID = auto()
+    SET_LOG = auto()
+    SCRIPT = auto()
+    HEAD = auto()
+    TURN = auto()
+    HEARTBEAT = auto()
+    THREAD_DATA = auto()
+    ITEM = auto()
+    ITEM_PIECE = auto()
+
+
+AMBIGUOUS = frozenset({KeyKind.HEAD, KeyKind.TURN, KeyKind.HEARTBEAT, KeyKind.ITEM})
+"""The kinds whose names another program may well use."""
+
+
+def kind_of(key: bytes) -> KeyKind | None:
+    """Return the kind of key that has such a name, or None if no add-on has one."""
+    if key.startswith(PREFIX):
+        if key.startswith(ID_PREFIX):
+            return KeyKind.SET_ID
+        is_log = key.startswith(LOG_PREFIX) and _is_hex(set_of_log(key), SET_DIGITS)
+        return KeyKind.SET_LOG if is_log else None
+    if key.startswith(SCRIPTS_PREFIX) and _is_hex(key[len(SCRIPTS_PREFIX) :], SHA1_DIGITS):
+        return KeyKind.SCRIPT
+    return _langgraph_kind(key.split(b"/")) if b"/" in key and key[:1] != b"/" else None
+
+
+def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
+    match parts[1:]:
+        case [b"head", _]:
+            return KeyKind.HEAD
+        case [b"turn", _]:
+            return KeyKind.TURN
+        case [b"turn", _, run] if _is_hex(run[-RANDOM_DIGITS:], RANDOM_DIGITS):
+            return KeyKind.HEARTBEAT
+        case [b"data", _, area, b"renewed"] | [b"data", _, area, b"page" | b"value", _, *_]:
+            return KeyKind.THREAD_DATA if _is_hex(area, RANDOM_DIGITS) else None
+        case [b"item", *_, name]:
+            is_item = name.startswith(b"!") or name[:-SHA256_DIGITS].endswith(_HASH_MARK)
+            return KeyKind.ITEM if is_item else None
+        case [b"piece", item, version, name, index] if version.isdigit() and index.isdigit():
+            is_piece = _is_hex(item, SHA256_DIGITS) and _is_hex(name, RANDOM_DIGITS)
+            return KeyKind.ITEM_PIECE if is_piece else None
+    return None
+
+
+def is_value_of(kind: KeyKind, value: bytes) -> bool:
+    """Return whether LangGraph has written `value`, given the AMBIGUOUS kind of its key."""
+    if kind is KeyKind.HEAD:
+        return _is_head(value)
+    if kind is KeyKind.TURN:
+        return value.startswith(TURN_MARK.encode())
+    if kind is KeyKind.ITEM:
+        rest = value[len(_ITEM_START) : 64].lstrip(b"0123456789")
+        return value.startswith(_ITEM_START) and rest.startswith(b',"namespace":[')
+    return not value
+
+
+def _is_head(value: bytes) -> bool:
+    """Return whether a value is, in msgpack, (format, (a thread's id, an area, …))."""
+    if len(value) < 6 or value[0] != 0x92 or value[2:4] != b"\xdc\x00":
+        return False
+    start = 6 + _LENGTH_BYTES.get(value[5], 0)
+    area = start + (int.from_bytes(value[6:start]) if start > 6 else value[5] & 0x1F) + 1
+    return _is_hex(value[area : area + RANDOM_DIGITS], RANDOM_DIGITS) and value[area - 1] == 0xB4
+
+
+def _is_hex(text: bytes, digits: int) -> bool:
+    return len(text) == digits and not text.strip(b"0123456789abcdef")
+
+
+def composite_of_root(key: bytes) -> bytes | None:
+    """Return an id of the composite whose root is `key`, or None if it is not a root."""
+    kind = kind_of(key)
+    if kind is KeyKind.SET_ID:
+        return set_of_log(logs_of(key.removeprefix(ID_PREFIX)))
+    if kind is KeyKind.ITEM:
+        return sha256(key).hexdigest().encode()
+    return key if kind is KeyKind.HEAD else None
+
+
+def composite_of_part(key: bytes) -> bytes | None:
+    """Return the id of the composite of which `key` is a part, or None if it is not a part."""
+    kind = kind_of(key)
+    if kind is KeyKind.SET_LOG:
+        return set_of_log(key)
+    if kind is not KeyKind.THREAD_DATA and kind is not KeyKind.ITEM_PIECE:
+        return None
+    prefix, _, name, _ = key.split(b"/", 3)
+    return name if kind is KeyKind.ITEM_PIECE else b"%b/head/%b" % (prefix, name)
+
+
+def tracks_parts(root: bytes) -> bool:
+    """Return whether this root changes whenever a part is added.
+
+    That of a set does not. Its version only tells coordinators whether their cache is valid.
+    """
+    return not root.startswith(ID_PREFIX)
+
+
+def is_thread_or_set(key: bytes) -> bool:
+    """Return whether an exact key is the root of a LangGraph thread or of a set of `first_seen`."""
+    return key.startswith(ID_PREFIX) or composite_of_root(key) == key

@@ -28,7 +28,8 @@ _MOVES = {
     ("actors", "actors.ray_cluster"): "attaching choosing:ray_selection driver_notice"
     " inquiry:address_lookup job_environment local_ray log_filter offline_ray presence"
     " ray_selection uninterrupted:signal_shield unprinted:log_filter",
-    ("actors", "redis.admin"): "redis_setting:port_setting",
+    ("actors", "redis"): "redis_setting:port_setting",
+    ("admin", ""): "composites:add_ons",
     ("admin", "admin"): "losses:votes",
     ("admin", "redis.admin"): "redis_status:status",
     ("cli", "cli"): "reach:connect",
@@ -61,11 +62,13 @@ _MOVES = {
     ("cluster", "first_seen"): "deduplicating:datasets",
     ("cluster", "redis.admin"): "redis_port:port_changes redis_urls:urls",
     ("cluster", "server.coordinator"): "embedding:embedded_restarts",
+    ("core", ""): "add_ons",
     ("core", "core"): "reading:scan",
     ("core", "core.membership"): "charter:cluster_config ring",
     ("core", "crdt"): "crdt:logic",
     ("core", "first_seen"): "first_seen:logic",
     ("core", "redis"): "redis:logic",
+    ("core.add_ons", ""): "keys:add_ons",
     ("core.coordination", "core.coordination"): "begun:fallback_to_python depth:concurrency_limit"
     " exact:exact_requests in_flight:owner_calls joint:combined_reply made:minted_keys"
     " takeover:fallback_to_python",
@@ -159,6 +162,8 @@ class Moved(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
         sys.modules[module.__name__] = moved = import_module(module.__spec__.loader_state)
+        if any(path.startswith(f"{module.__name__}.") for path in MOVED):
+            vars(moved).setdefault("__path__", [])  # a package may have become a module
         for old, new in _RENAMED.items():
             if new in vars(moved):
                 vars(moved).setdefault(old, vars(moved)[new])

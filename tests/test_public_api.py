@@ -38,7 +38,7 @@ def test_every_public_name_has_docstring() -> None:
     for name in set(dynamo_ray.__all__) - plain:
         assert inspect.getdoc(getattr(dynamo_ray, name)), name
     for client in (Client, AsyncClient):
-        for name, member in vars(client).items():
+        for name, member in inspect.getmembers(client):
             if not name.startswith("_"):
                 assert inspect.getdoc(member), f"{client.__name__}.{name}"
 
@@ -46,7 +46,7 @@ def test_every_public_name_has_docstring() -> None:
 def operations(client: type) -> dict[str, inspect.Signature]:
     return {
         name: inspect.signature(member)
-        for name, member in vars(client).items()
+        for name, member in inspect.getmembers(client)
         if inspect.isfunction(member) and not member.__name__.startswith("_")
     }
 

@@ -216,8 +216,8 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
 def _dump_rows(
     value_bytes: int, page: partition_scan.Rows, counts: dict[str, int]
 ) -> list[dict[str, Any]]:
-    from dynamo_ray.add_ons import SHARED
     from dynamo_ray.client.results import shown_at
+    from dynamo_ray.codecs.add_ons import SHARED
 
     now_ms = time.time_ns() // 1_000_000
     rows = []

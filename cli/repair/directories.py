@@ -80,7 +80,7 @@ def _counts(summary: DirectorySummary) -> dict[str, int]:
 
 def _count_shared(summary: DirectorySummary) -> tuple[int, int]:
     """Count the keys that hold only a shared value, and those of them with several siblings."""
-    from dynamo_ray.add_ons import SHARED
+    from dynamo_ray.codecs.add_ons import SHARED
     from dynamo_ray.core.versions.version import Kind, decode
 
     shared = uncompacted = 0

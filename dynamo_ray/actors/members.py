@@ -35,7 +35,6 @@ from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
-from dynamo_ray.redis.admin import port_setting
 from dynamo_ray.server.allocator import keep_large_buffers
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
@@ -352,9 +351,10 @@ class CoordinatorActor(MemberActor):
                 follow = partial(_follow_machines, self.name, server, self._stopping)
                 threading.Thread(target=follow, daemon=True).start()
         if _actor_id():
-            arguments = self.config.cluster_id, partial(self._serve_redis, server)
-            threading.Thread(target=port_setting.follow, args=arguments, daemon=True).start()
+            # `hosted` is looked up late, because it may not be assigned yet.
+            arguments = self.config.cluster_id, lambda *call: self.hosted.call(*call)
+            for service in server.add_ons:
+                threading.Thread(
+                    target=service.follow_settings, args=arguments, daemon=True
+                ).start()
         return server
-
-    def _serve_redis(self, server: CoordinatorServer, port: int | None) -> None:
-        self.hosted.call(server.serve_redis, port)

@@ -1,16 +1,17 @@
 """Restores the exact keys of a backup. Each write gives its key a higher version number.
 
-A composite (admin/composites.py) is selected by its root, and restored as a whole: first its parts,
-and last its root. So an interrupted restore leaves no root that leads to the wrong parts, and a
-repetition finds what is left to do. An overwrite also deletes the parts that the backup lacks.
+A composite (dynamo_ray/add_ons.py) is selected by its root, and restored as a whole: first its
+parts, and last its root. So an interrupted restore leaves no root that leads to the wrong parts,
+and a repetition finds what is left to do. An overwrite also deletes the parts that the backup
+lacks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from dynamo_ray.add_ons import composite_of_part, composite_of_root, tracks_parts
 from dynamo_ray.admin.backup import OnProgress
-from dynamo_ray.admin.composites import composite_of_part, composite_of_root, tracks_parts
 from dynamo_ray.admin.exact import ExactRow, Values, liveness_of, parts_of
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Iterator
 
-from dynamo_ray.admin.composites import SET_ROOT, composite_of_part, composite_of_root
+from dynamo_ray.add_ons import composite_of_part, is_thread_or_set
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
@@ -13,11 +13,6 @@ from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import StorageError
 
 EXAMPLES = 5
-
-
-def is_thread_or_set(key: bytes) -> bool:
-    """Return whether an exact key is the root of a LangGraph thread or of a set of `first_seen`."""
-    return key.startswith(SET_ROOT) or composite_of_root(key) == key
 
 
 def own_prefix(key: bytes) -> bytes:

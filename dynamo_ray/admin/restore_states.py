@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable
 from typing import NamedTuple
 
+from dynamo_ray.admin.add_ons import MergedValue, is_placeholder, merged_value
 from dynamo_ray.admin.restore_report import Outcome
+from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.garbage import is_plain_value
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import live_versions, overwriting
 from dynamo_ray.core.versions.version import PAYLOAD_AT, State, Version, clock_of, decode
-from dynamo_ray.crdt import encoding
-from dynamo_ray.crdt.logic import value as crdt
-from dynamo_ray.crdt.logic.compaction import compact
-from dynamo_ray.crdt.logic.header import MAGIC, is_reservation, is_shared
-from dynamo_ray.crdt.logic.restoring import reset
-from dynamo_ray.errors import WrongTypeError
 
 
 class Decision(NamedTuple):
@@ -30,18 +26,18 @@ class _Contents(NamedTuple):
     """The part of a key that readers see, whatever its history."""
 
     versions: list[Version]
-    shared: crdt.Value | None
+    shared: MergedValue | None
 
     @property
     def expiry_ms(self) -> int:
         """When the last of the values expires, or 0 for never."""
-        expiries = [one.expiry_ms for one in self.versions if not is_reservation(one)]
+        expiries = [one.expiry_ms for one in self.versions if not is_placeholder(one)]
         return max(expiries) if expiries and all(expiries) else 0
 
     @property
     def identity(self) -> Hashable:
         if self.shared is not None:
-            return frozenset(self.shared.entries()), self.expiry_ms
+            return self.shared.identity, self.expiry_ms
         newest_first = ((one.payload, one.expiry_ms) for one in reversed(self.versions))
         return tuple(dict.fromkeys(newest_first))
 
@@ -73,7 +69,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
     shared = wanted.shared is not None
     if not wanted.versions:
         if after := live_versions(both, now_ms):
-            return Decision(Outcome.ONLY_IN_CLUSTER, is_shared(after[0].payload), saved)
+            return Decision(Outcome.ONLY_IN_CLUSTER, SHARED.matches(after[0].payload), saved)
         return merging(held, saved, now_ms)
     is_present = before.identity == wanted.identity
     if is_present and _contents(both, now_ms).identity == wanted.identity:
@@ -82,12 +78,8 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
     # An absent key gets new dots too, because a node that is down may still have its tombstone.
     versions, dot = wanted.versions, Dot(writer, 1)
     if wanted.shared is not None:
-        entries = list(dict.fromkeys(wanted.shared.entries()))
-        seen = [one for one in (*before.versions, *versions) if _merged([one]) is not None]
-        state = State(decode(clock_of(both)).clock, tuple(seen))
-        current = compact(wanted.shared.kind, state, encoding.decode)
-        value, dot = reset(current, wanted.shared.kind, entries, writer)
-        payload = encoding.encode(value)
+        state = State(decode(clock_of(both)).clock, (*before.versions, *versions))
+        payload, dot = wanted.shared.replacing(state, writer)
         versions = [versions[-1]._replace(payload=payload, expiry_ms=wanted.expiry_ms)]
     outcome = Outcome.OVERWRITTEN if before.versions else Outcome.RESTORED
     written = overwriting(key, both, versions, dot, now_ms)
@@ -99,23 +91,15 @@ def unsaved(held: bytes, now_ms: int) -> Decision | None:
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     live = live_versions(held, now_ms)
-    return Decision(Outcome.ONLY_IN_CLUSTER, is_shared(live[0].payload), held) if live else None
+    return (
+        Decision(Outcome.ONLY_IN_CLUSTER, SHARED.matches(live[0].payload), held) if live else None
+    )
 
 
 def _is_plain(state: bytes) -> bool:
-    return is_plain_value(state) and not state.startswith(MAGIC, PAYLOAD_AT)
+    return is_plain_value(state) and not state.startswith(SHARED.magic, PAYLOAD_AT)
 
 
 def _contents(state: bytes | None, now_ms: int) -> _Contents:
     versions = live_versions(state, now_ms)
-    return _Contents(versions, _merged(versions))
-
-
-def _merged(versions: Sequence[Version]) -> crdt.Value | None:
-    """Return the shared value in these versions, or None unless all of them hold a readable one."""
-    if not versions or not all(is_shared(one.payload) for one in versions):
-        return None
-    try:
-        return crdt.merge(encoding.decode(one.payload) for one in versions)
-    except WrongTypeError:
-        return None
+    return _Contents(versions, merged_value(versions))

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field
 from html import escape
 from typing import Any
 
+from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.crowding import crowding
@@ -22,7 +23,6 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.admin.status import RedisStatus, redis_status
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials

@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dynamo_ray import codecs
-from dynamo_ray.add_ons import SHARED
 from dynamo_ray.client.arguments import InvalidValue, Key, items_of, key_bytes, value_bytes
 from dynamo_ray.client.results import ExactFound, Found, preview, value_to_update
 from dynamo_ray.client.transport.reply_errors import outcomes_of
+from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.errors import (
     NUMBER,
     BadRequestError,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 
-from dynamo_ray.add_ons import SHARED
+from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,

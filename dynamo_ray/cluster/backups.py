@@ -9,10 +9,11 @@ from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from dynamo_ray.add_ons import is_thread_or_set
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
 from dynamo_ray.admin.restore import restore as run_restore
-from dynamo_ray.admin.restore_selection import described, is_thread_or_set
+from dynamo_ray.admin.restore_selection import described
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
 from dynamo_ray.core.release import VERSION

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import pyarrow as pa
 
-from dynamo_ray.add_ons import SHARED
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.client.arguments import (
     Key,
@@ -54,6 +53,7 @@ from dynamo_ray.cluster.connecting import (
 )
 from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
+from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.errors import (
     BadRequestError,
     BatchError,

@@ -147,7 +147,7 @@ def check_installed(members: tuple[MemberState, ...]) -> None:
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
     from dynamo_ray.actors import rolling_restart
-    from dynamo_ray.redis.admin import port_setting
+    from dynamo_ray.redis import port_setting
 
     if encrypt == SECRET and port_setting.read(observed.place.config.cluster_id):
         raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")

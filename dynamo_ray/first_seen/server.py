@@ -11,7 +11,7 @@ from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.first_seen.logic.cache import LogCache
 from dynamo_ray.first_seen.logic.checksummed_log import (
     ChecksummedLog,
@@ -24,25 +24,29 @@ from dynamo_ray.first_seen.logic.log import Append, Read
 from dynamo_ray.first_seen.logic.messages import AddKeys
 from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
 
 T = TypeVar("T")
 Event = Callable[[T], Sequence[Effect]]
-Answer = Callable[[Any], None]
-Ask = Callable[[Any, float, Answer], None]
-"""Takes a request, its monotonic deadline, and the callback for the coordinator's reply."""
 SHARE = 0.8  # of a claim's time-out, after which it is answered; the rest is for the reply
 EVICT_S = 5.0
 
 
-class FirstSeenRequests:
-    def __init__(self, ask: Ask, settings: Settings) -> None:
-        self.cache = LogCache(settings.limits.value_bytes)
-        self._ask = ask
-        self._times = settings.times
+class FirstSeenRequests(Service):
+    def __init__(self, coordinator: ServiceHost) -> None:
+        self.cache = LogCache(coordinator.settings.limits.value_bytes)
+        self._ask = coordinator.ask
+        self._times = coordinator.settings.times
         self._client = ExactClient(runtime.random_bytes(CLIENT_BYTES), reports_ended=False)
         self._busy: dict[ChecksummedLog, None] = {}  # an ordered set
         self._is_scheduled = False
         self._evict_at = 0.0
+
+    def handlers(self) -> dict[type, Callable[[Any, float, Answer], None]]:
+        return {AddKeys: self.ask}
+
+    def metrics(self) -> dict[str, Rows]:
+        return {"dynamo_first_seen_index_bytes": [[self.cache.size]]}
 
     def ask(self, message: AddKeys, expires: float, answer: Answer) -> None:
         now = runtime.monotonic()

@@ -16,8 +16,8 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from dynamo_ray.add_ons import TURN_MARK
 from dynamo_ray.client.exact.lock_driver import LockDriver
-from dynamo_ray.core.add_ons.keys import TURN_MARK
 from dynamo_ray.core.client.lock import Terms
 from dynamo_ray.errors import BadRequestError, DynamoError, LockBusyError
 from dynamo_ray.langgraph.activity import Activity

@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.process import runtime
+from dynamo_ray.redis import port_setting
 from dynamo_ray.redis.commands.scripts import has_lua
 from dynamo_ray.redis.listener import RedisListener
 from dynamo_ray.redis.lua import workers
 from dynamo_ray.redis.server import RedisServer
 from dynamo_ray.server import host
+from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
 from dynamo_ray.wire.encryption import SECRET
 from dynamo_ray.wire.keys import client_token
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.coordinator.server import CoordinatorServer
 
 RETRY_S = 0.2
 POLL_S = 0.01
@@ -36,27 +39,45 @@ NEEDS_UPGRADE = Refused(
 )
 
 
-class RedisPort:
-    def __init__(self, coordinator: CoordinatorServer, secrets: list[bytes]) -> None:
-        passwords = map(client_token, secrets)
-        self.server = RedisServer(self._ask, coordinator.settings, passwords, host.resident)
+class RedisPort(Service):
+    def __init__(self, coordinator: ServiceHost, secrets: list[bytes]) -> None:
+        self.server: RedisServer | None = None  # until the port is first switched on
         self.port: int | None = None
-        self._coordinator = coordinator
+        self.is_supported = False  # by all storage nodes
+        self._coordinator, self._secrets = coordinator, secrets
         self._listener: RedisListener | None = None
         self._opening: asyncio.Task[None] | None = None
-        self._problem, self._is_taken = "", False
-        self._has_lua = has_lua()
+        self._problem, self._is_taken, self._has_lua = "", False, False
 
-    def open(self, port: int) -> None:
-        if port != self.port:
-            self.close()
+    def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
+        port_setting.follow(cluster_id, partial(call_in_loop, self.serve))
+
+    def serve(self, port: int | None) -> None:
+        """Serve Redis clients on `port`, or stop serving them if it is None."""
+        if port is None or self._coordinator.leaving:
+            self.stop_serving()
+        elif port != self.port:
+            self.stop_serving()
+            if self.server is None:
+                settings, passwords = self._coordinator.settings, map(client_token, self._secrets)
+                self.server = RedisServer(self._ask, settings, passwords, host.resident)
+                self._has_lua = has_lua()
             self.port = port
             if self._has_lua:
                 workers.start()  # now, while the installed code is still this process's
-            self._opening = self._coordinator.spawn(self._listen(port))
+            self._opening = self._coordinator.spawn(self._listen(self.server, port))
 
-    def close(self) -> None:
+    def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
+        self.is_supported = nodes_support(Level.REDIS)
+
+    def on_tick(self, now: float) -> None:
+        if self.server is not None:
+            self.server.on_tick(now)
+
+    def stop_serving(self) -> None:
         """Stop listening, and close all connections at once."""
+        if self.server is None:
+            return
         self._stop_listening()
         self.server.key_count.cancel()
         for connection in tuple(self.server.connections):
@@ -64,6 +85,8 @@ class RedisPort:
 
     async def drain(self, timeout_s: float) -> None:
         """Give the port to another coordinator, and close each connection once it is idle."""
+        if self.server is None:
+            return
         self._stop_listening()
         began = runtime.monotonic()
         for finishes_input, wait_s in (True, min(FINISH_S, timeout_s / 2)), (False, timeout_s):
@@ -71,10 +94,18 @@ class RedisPort:
                 connection.leave(finishes_input)
             while self.server.connections and runtime.monotonic() < began + wait_s:
                 await asyncio.sleep(POLL_S)
-        self.close()
+        self.stop_serving()
+
+    def close(self) -> None:
+        self.stop_serving()
+        if self.server is not None:
+            self.server.store.close()
+
+    def metrics(self) -> dict[str, Rows]:
+        return {} if self.server is None else self.server.metrics()
 
     def status(self) -> dict[str, Any]:
-        if self.port is None:
+        if self.server is None or self.port is None:
             return {}
         listener = self._coordinator.listener
         redis = {
@@ -97,13 +128,13 @@ class RedisPort:
         self.port = self._listener = self._opening = None
         self._problem, self._is_taken = "", False
 
-    async def _listen(self, port: int) -> None:
+    async def _listen(self, server: RedisServer, port: int) -> None:
         own = self._coordinator.listener
         assert own is not None
         if own.lock.how == SECRET:
             self._problem = NEEDS_CERTIFICATES
             return
-        listener = RedisListener(self.server, own.lock)
+        listener = RedisListener(server, own.lock)
         while True:
             try:
                 await listener.open(own.host, port)
@@ -115,8 +146,8 @@ class RedisPort:
             await asyncio.sleep(RETRY_S)
         self._listener, self._problem, self._is_taken = listener, "", False
 
-    def _ask(self, message: Any, expires: float, answer: Any) -> None:
-        if self._coordinator.nodes_support_redis:
+    def _ask(self, message: Any, expires: float, answer: Answer) -> None:
+        if self.is_supported:
             self._coordinator.ask(message, expires, answer, self)
         else:
             answer(NEEDS_UPGRADE)

@@ -164,7 +164,7 @@ class CoordinatorHost(Host):
 
     def on_start(self) -> None:
         if self.cluster.plan.redis_clients and self.level >= Level.REDIS and self.server:
-            self.server.serve_redis(REDIS_PORT)
+            self.server.add_ons.redis.serve(REDIS_PORT)
 
     async def close(self, server: CoordinatorServer) -> None:
         await server.leave(self.cluster.settings.times.timeout_s)

@@ -12,6 +12,7 @@ import msgpack
 from dynamo_ray.core.messages import kinds
 from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessageError, from_fields
 from dynamo_ray.core.messages.messages import Mint
+from dynamo_ray.server.coordinator import add_ons  # noqa: F401 (registers their messages)
 from dynamo_ray.server.node.server import _NODE_KINDS
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, LinkQuality, Network, Stream
 from dynamo_ray.sim.virtual.world import Process, World

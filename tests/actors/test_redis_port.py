@@ -15,7 +15,7 @@ import redis
 
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import log_filter
-from dynamo_ray.redis.admin import port_setting
+from dynamo_ray.redis import port_setting
 
 pytestmark = pytest.mark.ray
 

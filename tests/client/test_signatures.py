@@ -20,7 +20,7 @@ PAIRS = {Client: AsyncClient, ExactKeys: AsyncExactKeys}
 METHODS = [
     pytest.param(sync, name, id=f"{sync.__name__}.{name}")
     for sync in PAIRS
-    for name, member in vars(sync).items()
+    for name, member in inspect.getmembers(sync)
     if isinstance(member, FunctionType) and not member.__name__.startswith("_")
 ]
 
@@ -28,7 +28,7 @@ METHODS = [
 @pytest.mark.parametrize(("client", "name"), METHODS)
 def test_sync_method_has_same_parameters_as_coroutine(client: type, name: str) -> None:
     """The test inspects the code object, because the signature that help() shows may be copied."""
-    shown, other = vars(client)[name], inspect.signature(vars(PAIRS[client])[name])
+    shown, other = getattr(client, name), inspect.signature(getattr(PAIRS[client], name))
     code = FunctionType(shown.__code__, {}, name, shown.__defaults__)
     code.__kwdefaults__ = shown.__kwdefaults__
     for parameter in inspect.signature(code).parameters.values():
@@ -42,9 +42,10 @@ def test_sync_method_has_same_parameters_as_coroutine(client: type, name: str) -
 
 @pytest.mark.parametrize(("client", "name"), METHODS)
 def test_help_shows_sync_method_under_its_own_class(client: type, name: str) -> None:
-    shown = vars(client)[name]
-    assert shown.__doc__ and shown.__module__ == client.__module__
-    assert shown.__qualname__ == f"{client.__name__}.{name}"
+    shown = getattr(client, name)
+    owner = next(one for one in client.__mro__ if name in vars(one))
+    assert shown.__doc__ and shown.__module__ == owner.__module__
+    assert shown.__qualname__ == f"{owner.__name__}.{name}"
     assert "Async" not in str(inspect.signature(shown))
     assert not inspect.iscoroutinefunction(shown)
 

@@ -42,7 +42,11 @@ def on_cluster(tmp_path, scenario, **limits):
 
 
 def serving(cluster):
-    return [name for name, server in cluster.coordinators.items() if server.claims.cache.size]
+    return [
+        name
+        for name, server in cluster.coordinators.items()
+        if server.add_ons.first_seen.cache.size
+    ]
 
 
 async def stored_keys(exact):
@@ -201,7 +205,7 @@ def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatc
             else:
                 answer(ExactDone([End.DONE], [0], [None], [0], 0, [failure]))
 
-        monkeypatch.setattr(server.claims, "_ask", ask)
+        monkeypatch.setattr(server.add_ons.first_seen, "_ask", ask)
 
     async def scenario(cluster, exact):
         for server in cluster.coordinators.values():
@@ -223,7 +227,7 @@ def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, mon
                 refused.append(Failure(0, Code.NO_MEMORY, 2, 0))
                 answer(ExactDone([End.DONE], [0], [None], [0], 0, refused))
 
-        monkeypatch.setattr(server.claims, "_ask", ask)
+        monkeypatch.setattr(server.add_ons.first_seen, "_ask", ask)
 
     async def scenario(cluster, exact):
         refused = []

@@ -73,12 +73,12 @@ class RedisCluster(Loopback):
         server = await super().start_coordinator(name)
         if name not in self.ports:
             self.ports[name] = free_port()
-        server.serve_redis(self.ports[name])
+        server.add_ons.redis.serve(self.ports[name])
         await until(lambda: server.status()["redis"]["listening"])
         return server
 
     def server(self, coordinator: str = "c1") -> Any:
-        return self.coordinators[coordinator].redis.server
+        return self.coordinators[coordinator].add_ons.redis.server
 
     async def redis(self, coordinator: str = "c1", logs_in: bool = True) -> RedisClient:
         client = RedisClient(*await asyncio.open_connection(HOST, self.ports[coordinator]))

@@ -25,7 +25,7 @@ def status(cluster, name):
 def test_a_second_coordinator_of_the_machine_takes_the_port_over(tmp_path, run, end):
     async def scenario():
         async with serving(tmp_path) as cluster:
-            cluster.coordinators["c2"].serve_redis(cluster.ports["c1"])
+            cluster.coordinators["c2"].add_ons.redis.serve(cluster.ports["c1"])
             await until(lambda: status(cluster, "c2")["is_taken"])
             assert not status(cluster, "c2")["listening"]
             assert "another process uses it" in status(cluster, "c2")["problem"]
@@ -78,7 +78,7 @@ def test_a_coordinator_that_leaves_finishes_a_pipeline_that_has_begun(tmp_path):
             data = request("INCR", "k") * 200
             client.writer.write(data[:-7])
             await until(lambda: server.commands["incr"])
-            ending = asyncio.create_task(cluster.coordinators["c1"].redis.drain(10))
+            ending = asyncio.create_task(cluster.coordinators["c1"].add_ons.redis.drain(10))
             await asyncio.sleep(0.1)
             client.writer.write(data[-7:])
             assert [await client.read() for _ in range(200)] == list(range(1, 201))
@@ -104,16 +104,16 @@ def test_the_port_can_be_switched_off_and_moved(tmp_path, run):
     async def scenario():
         async with serving(tmp_path) as cluster:
             coordinator, client = cluster.coordinators["c1"], await cluster.redis()
-            coordinator.serve_redis(cluster.ports["c1"])
+            coordinator.add_ons.redis.serve(cluster.ports["c1"])
             assert await client("SET k v") == "OK"
-            coordinator.serve_redis(None)
+            coordinator.add_ons.redis.serve(None)
             assert status(cluster, "c1") is None
             with pytest.raises(LOST):
                 await client("PING")
             with pytest.raises(ConnectionRefusedError):
                 await cluster.redis()
             cluster.ports["c1"] = free_port()
-            coordinator.serve_redis(cluster.ports["c1"])
+            coordinator.add_ons.redis.serve(cluster.ports["c1"])
             await until(lambda: status(cluster, "c1")["listening"])
             assert await (await cluster.redis())("GET k") == b"v"
 
@@ -123,10 +123,10 @@ def test_the_port_can_be_switched_off_and_moved(tmp_path, run):
 def test_a_stand_by_that_is_switched_off_does_not_take_the_port(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
-            cluster.coordinators["c2"].serve_redis(cluster.ports["c1"])
+            cluster.coordinators["c2"].add_ons.redis.serve(cluster.ports["c1"])
             await until(lambda: status(cluster, "c2")["is_taken"])
             for coordinator in cluster.coordinators.values():
-                coordinator.serve_redis(None)
+                coordinator.add_ons.redis.serve(None)
             await asyncio.sleep(2)
             with pytest.raises(ConnectionRefusedError):
                 await cluster.redis()
@@ -153,7 +153,7 @@ def test_commands_on_keys_are_refused_until_every_node_is_upgraded(tmp_path, mon
             monkeypatch.undo()
             await cluster.kill_node("n2")
             await cluster.start_node("n2", first_start=False)
-            await until(lambda: cluster.coordinators["c1"].nodes_support_redis)
+            await until(lambda: cluster.coordinators["c1"].add_ons.redis.is_supported)
             assert await client.pipeline("GET k", "INCR k") == [None, 1]
 
     monkeypatch.setattr(Member, "join", with_earlier_level(Member.join))

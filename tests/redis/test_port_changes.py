@@ -19,7 +19,8 @@ from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import FIRST_REVISION, REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.redis.admin import port_changes, port_setting
+from dynamo_ray.redis import port_setting
+from dynamo_ray.redis.admin import port_changes
 from tests.monitor.samples import coordinator, with_redis
 
 HOST = "127.0.0.1"

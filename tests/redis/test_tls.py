@@ -142,7 +142,7 @@ def test_a_cluster_that_is_encrypted_by_its_secret_keeps_the_port_closed(tmp_pat
         async with Loopback(tmp_path, 3, 1) as cluster:
             coordinator, port = cluster.coordinators["c1"], free_port()
             coordinator.listener.lock.how = encryption.SECRET  # for a Python that lacks it
-            coordinator.serve_redis(port)
+            coordinator.add_ons.redis.serve(port)
             await until(lambda: coordinator.status()["redis"]["problem"] == NEEDS_CERTIFICATES)
             with pytest.raises(ConnectionRefusedError):
                 await asyncio.open_connection(HOST, port)

@@ -302,7 +302,7 @@ async def _cut(server: Any) -> None:
     if isinstance(server, CoordinatorServer):
         vars(server.ordinary)["perform"] = vars(server.exact)["perform"] = _do_nothing
         vars(server.watches)["perform"] = _do_nothing
-        server.serve_redis(None)
+        server.add_ons.redis.serve(None)
     else:
         server.perform = _do_nothing
     for task in tuple(server._tasks):

@@ -83,7 +83,6 @@ from dynamo_ray.core.messages.watches import (
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
-from dynamo_ray.first_seen.logic.messages import AddKeys, KeysAdded
 
 _CLASSES: tuple[Any, ...] = (
     Mint,
@@ -131,8 +130,6 @@ _CLASSES: tuple[Any, ...] = (
     CutoffSet,
     ClientExact,
     ExactDone,
-    AddKeys,
-    KeysAdded,
     ClientTraced,
     Traced,
     Range,
@@ -144,9 +141,8 @@ _CLASSES: tuple[Any, ...] = (
     Notices,
 )
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
-CLIENT_KINDS = frozenset(
-    cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll, AddKeys)
-)
+CLIENT_KINDS = {cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll)}
+_ADD_ON_CHECKS: dict[type, Callable[[Any], None]] = {}
 _DONE_KINDS = frozenset({PutDone.KIND, GetDone.KIND, ExactDone.KIND})
 
 _BYTES, _INTS = frozenset({bytes}), frozenset({int})
@@ -253,6 +249,15 @@ def unknown_kind(kind: int) -> str:
     return f"no message is of kind {kind}"
 
 
+def register(request: type[Any], reply: type[Any], check: Callable[[Any], None]) -> None:
+    """Add an add-on's request and reply. `check` raises BadMessageError for an invalid request."""
+    for cls in request, reply:
+        assert cls.KIND not in _BY_KIND
+        _BY_KIND[cls.KIND], _GETTERS[cls] = cls, _getter(cls)
+    CLIENT_KINDS.add(request.KIND)
+    _ADD_ON_CHECKS[request] = check
+
+
 def from_fields(kind: int, given: Sequence[Any]) -> Any:
     """Decode a message from its kind and fields. Raises BadMessageError if they are invalid."""
     cls = _BY_KIND.get(kind) if type(kind) is int else None
@@ -301,11 +306,8 @@ def _check_client(message: Any) -> None:
     if isinstance(message, ClientExact):
         _check_exact(message)
         return
-    if isinstance(message, AddKeys):
-        if not message.is_valid:
-            raise BadMessageError(
-                "the request of first_seen is malformed; fix the client that sent it"
-            )
+    if check := _ADD_ON_CHECKS.get(type(message)):
+        check(message)
         return
     if isinstance(message, ClientGet):
         columns: tuple[tuple[str, Any], ...] = (("keys", _BYTES),)

@@ -35,3 +35,8 @@ def logs_of(name: bytes) -> bytes:
 
 def needs_checksum(log: bytes) -> bool:
     return log.endswith(CHECKSUMMED + b":")
+
+
+def set_of_log(key: bytes) -> bytes:
+    """Return the hash of the name of the set to whose log the key belongs."""
+    return key.removeprefix(LOG_PREFIX).partition(b":")[0]

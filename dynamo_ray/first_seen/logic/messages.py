@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from dynamo_ray.core.messages.encoding import BadMessageError, register
 from dynamo_ray.core.values import value
 
 DIGEST_BYTES = 16
@@ -21,15 +22,17 @@ class AddKeys:
     caller: bytes  # first_seen/logic/callers.py
     digests: bytes  # of the keys, all different
 
-    @property
-    def is_valid(self) -> bool:
+    def check(self) -> None:
         fields = self.log, self.version, self.caller, self.digests
-        return (
+        if not (
             tuple(map(type, fields)) == (bytes, int, bytes, bytes)
             and len(self.caller) == CALLER_BYTES
             and len(self.digests) <= MAX_DIGESTS * DIGEST_BYTES
             and not len(self.digests) % DIGEST_BYTES
-        )
+        ):
+            raise BadMessageError(
+                "the request of first_seen is malformed; fix the client that sent it"
+            )
 
 
 @value
@@ -41,3 +44,6 @@ class KeysAdded:
 
     KIND: ClassVar[int] = 83
     flags: bytes | None
+
+
+register(AddKeys, KeysAdded, AddKeys.check)

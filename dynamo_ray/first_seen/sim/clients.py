@@ -155,4 +155,4 @@ class FirstSeenWorkload:
         cluster = self._cluster
         for server in (*(host.server for host in cluster.coordinators), *cluster.embedded):
             if server is not None:
-                server.claims.cache = LogCache(cluster.settings.limits.value_bytes)
+                server.add_ons.first_seen.cache = LogCache(cluster.settings.limits.value_bytes)

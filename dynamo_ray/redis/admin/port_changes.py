@@ -1,6 +1,6 @@
 """Switching a cluster's Redis port on, to another number, or off.
 
-A running cluster has the port in Ray (redis/admin/port_setting.py), and a stopped one in
+A running cluster has the port in Ray (redis/port_setting.py), and a stopped one in
 CLUSTER.json. A change writes both.
 """
 
@@ -47,7 +47,7 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
     If the port was switched off while CLUSTER.json could not be written, only Ray knows of that.
     """
-    from dynamo_ray.redis.admin import port_setting
+    from dynamo_ray.redis import port_setting
 
     port = stored.redis_port
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
@@ -58,7 +58,7 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 def publish(stored: StoredCluster) -> None:
     """Set the port in Ray for a starting cluster. Call this before any coordinator starts."""
-    from dynamo_ray.redis.admin import port_setting
+    from dynamo_ray.redis import port_setting
 
     if stored.redis_port != port_setting.read(stored.config.cluster_id):
         port_setting.write(stored.config.cluster_id, stored.redis_port)
@@ -74,7 +74,7 @@ def wait_until_open(stored: StoredCluster) -> None:
 def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus:
     """Set the Redis port of a running cluster (None for off), and return the resulting status."""
     from dynamo_ray.actors import fleet
-    from dynamo_ray.redis.admin import port_setting
+    from dynamo_ray.redis import port_setting
 
     place = fleet.locate(cluster)
     cluster_id = place.config.cluster_id

@@ -10,7 +10,7 @@ from hashlib import sha1
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.add_ons.keys import SCRIPTS_PREFIX, SHA1_DIGITS
+from dynamo_ray.add_ons import SCRIPTS_PREFIX, SHA1_DIGITS
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.commands.plans import Plan

@@ -53,10 +53,8 @@ from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
-from dynamo_ray.first_seen.logic.messages import AddKeys
-from dynamo_ray.first_seen.server import FirstSeenRequests
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.port import RedisPort
+from dynamo_ray.server.coordinator.add_ons import add_ons_of
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.fast_path import ClientFrames, fast_path_for
@@ -88,7 +86,8 @@ class CoordinatorServer(Member):
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
         self.exact = EffectRunner(self, self.exact_requests)
-        self.claims = FirstSeenRequests(self.ask, settings)
+        self.add_ons = add_ons_of(self, self._secrets)
+        self._handlers = dict(pair for one in self.add_ons for pair in one.handlers().items())
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
         self.watches = WatchRunner(self)
@@ -96,18 +95,9 @@ class CoordinatorServer(Member):
         self.answers = ClientMetrics()
         self.leaving = False
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
-        self.redis: RedisPort | None = None
-        self.nodes_support_redis = self._nodes_watch = self.allows_absolute_ttl = False
+        self._nodes_watch = self.allows_absolute_ttl = False
         self._fast_path = fast_path_for(self)
         self._check_level()
-
-    def serve_redis(self, port: int | None) -> None:
-        """Serve Redis clients on `port`, or stop serving them if it is None."""
-        if port is not None and not self.leaving:
-            self.redis = self.redis or RedisPort(self, self._secrets)
-            self.redis.open(port)
-        elif self.redis is not None:
-            self.redis.close()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle a client's request, and send the reply on `connection`.
@@ -183,8 +173,8 @@ class CoordinatorServer(Member):
         answer = self.answers.instrument(message, now, answer)
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
-        elif isinstance(message, AddKeys):
-            self.claims.ask(message, expires, answer)
+        elif handler := self._handlers.get(type(message)):
+            handler(message, expires, answer)
         else:
             self.start(message, expires, answer, client)
 
@@ -240,7 +230,8 @@ class CoordinatorServer(Member):
             return
         if leave_record.member == self.me:
             self.leaving = True
-            self.serve_redis(None)
+            for service in self.add_ons:
+                service.stop_serving()
             self.watches.stop()
         else:
             # The notice is from an earlier process of this name, so publish a newer record.
@@ -265,14 +256,13 @@ class CoordinatorServer(Member):
         self.exact.on_tick(now)
         self.watches.on_tick(now)
         self._features.on_tick()
-        self.claims.on_tick(now)
-        if self.redis is not None:
-            self.redis.server.on_tick(now)
+        for service in self.add_ons:
+            service.on_tick(now)
 
     async def leave(self, timeout_s: float) -> None:
         """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
-        if self.redis is not None:
-            await self.redis.drain(timeout_s / 2)
+        for service in self.add_ons:
+            await service.drain(timeout_s / 2)
         self.leaving = True
         if self.record is not None:
             self.learn(View().with_records([leave_record(self.record, wall_ms())]))
@@ -284,9 +274,8 @@ class CoordinatorServer(Member):
 
     async def close(self) -> None:
         """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
-        if self.redis is not None:
-            self.redis.close()
-            self.redis.server.store.close()
+        for service in self.add_ons:
+            service.close()
         self._reset_fast_path()
         self.ordinary.close()
         self.exact.close()
@@ -308,7 +297,9 @@ class CoordinatorServer(Member):
         known["slow"] = sorted(self._name(n) for n in self.coordinator.speculation.slow)
         if published_configs(self.connected_nodes()) - {config_bits(self.config.revision)}:
             known["advice"].append(MIXED_SETTINGS)
-        return known | self.extra_status() | (self.redis.status() if self.redis else {})
+        for service in self.add_ons:
+            known |= service.status()
+        return known | self.extra_status()
 
     def metrics(self) -> dict[str, Rows]:
         machine = self.coordinator
@@ -318,15 +309,15 @@ class CoordinatorServer(Member):
             "dynamo_fast_path_operations_total": [
                 [*row] for row in fast_path_keys(self._fast_path).items()
             ],
-            **(self.redis.server.metrics() if self.redis else {}),
+            **dict(pair for one in self.add_ons for pair in one.metrics().items()),
             "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
-            "dynamo_first_seen_index_bytes": [[self.claims.cache.size]],
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
 
     def _check_level(self) -> None:
-        self.nodes_support_redis = self._features.nodes_support(Level.REDIS)
+        for service in self.add_ons:
+            service.on_levels(self._features.nodes_support)
         self._nodes_watch = self._features.nodes_support(Level.MORE_EXACT)
         features = self._features
         levels = features.nodes_support(Level.QUORUM_READS), features.all_support(Level.ENDS)

@@ -47,7 +47,7 @@ def test_commands_show_the_port_and_only_url_option_prints_the_token(
 
         async def serve() -> None:
             for one in fragile.cluster.coordinators.values():
-                one.serve_redis(port)
+                one.add_ons.redis.serve(port)
 
         fragile.run(serve())
         done = soon(lambda: dr("redis"), lambda ran: b"another program" in ran.out)

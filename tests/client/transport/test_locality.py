@@ -189,7 +189,10 @@ def test_all_clients_send_a_first_seen_set_to_one_coordinator():
     with cluster_of(9, 6) as cluster:
         firsts = call(cluster, lambda client: client.exact.first_seen(["a", "b"], name="set"))
         assert sum(map(sum, firsts)) == 2
-        assert sum(bool(one.claims.cache.size) for one in cluster.coordinators.values()) == 1
+        assert (
+            sum(bool(one.add_ons.first_seen.cache.size) for one in cluster.coordinators.values())
+            == 1
+        )
 
 
 def test_view_is_sent_again_only_after_a_change(monkeypatch):

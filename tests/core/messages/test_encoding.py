@@ -165,8 +165,8 @@ def test_overloaded_key_is_encoded_as_unavailable_for_old_clients() -> None:
 
 
 def test_message_types_have_distinct_numbers() -> None:
-    assert {type(m) for m in MESSAGES} == set(_CLASSES)
-    assert len({type(m).KIND for m in MESSAGES}) == len(_CLASSES)
+    assert {type(m) for m in MESSAGES} == {*_CLASSES, AddKeys, KeysAdded}
+    assert len({type(m).KIND for m in MESSAGES}) == len(_CLASSES) + 2
 
 
 @pytest.mark.parametrize("kind", [0, 99, None, "10", b"", [10], {}, 10.5])

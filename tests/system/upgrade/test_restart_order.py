@@ -21,7 +21,7 @@ from dynamo_ray.core.membership.rolling import GONE, MemberState, in_order
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.redis.admin import port_setting
+from dynamo_ray.redis import port_setting
 
 OLD = "0.1.0"
 MEMBERS = tuple(Member(bytes([i] * 8), f"n{i}") for i in (1, 2, 3))

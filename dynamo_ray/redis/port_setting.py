@@ -32,7 +32,7 @@ def write(cluster_id: bytes, port: int | None) -> None:
     ray_internals.kv_put(cluster_id.hex(), value, namespace=NAMESPACE)
 
 
-def follow(cluster_id: bytes, serve: Callable[[int | None], None]) -> None:
+def follow(cluster_id: bytes, serve: Callable[[int | None], object]) -> None:
     """Poll a cluster's Redis port forever, and call `serve` with it whenever it has changed."""
     served, is_failing = None, False
     while True:

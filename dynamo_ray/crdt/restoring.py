@@ -1,0 +1,40 @@
+"""Compares and rewrites shared values for a restore from a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.version import State, Version
+from dynamo_ray.crdt.encoding import decode, encode
+from dynamo_ray.crdt.logic.compaction import compact
+from dynamo_ray.crdt.logic.header import is_shared
+from dynamo_ray.crdt.logic.restoring import reset
+from dynamo_ray.crdt.logic.value import Value, merge
+from dynamo_ray.errors import WrongTypeError
+
+
+class SavedValue(NamedTuple):
+    value: Value
+
+    @property
+    def identity(self) -> Hashable:
+        return frozenset(self.value.entries())
+
+    def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
+        kind, entries = self.value.kind, list(dict.fromkeys(self.value.entries()))
+        readable = tuple(one for one in state.versions if saved_value([one]) is not None)
+        current = compact(kind, State(state.clock, readable), decode)
+        value, dot = reset(current, kind, entries, writer)
+        return encode(value), dot
+
+
+def saved_value(versions: Sequence[Version]) -> SavedValue | None:
+    """Return the shared value in these versions, or None unless all of them hold a readable one."""
+    if not versions or not all(is_shared(one.payload) for one in versions):
+        return None
+    try:
+        return SavedValue(merge(decode(one.payload) for one in versions))
+    except WrongTypeError:
+        return None

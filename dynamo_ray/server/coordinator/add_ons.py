@@ -1,0 +1,18 @@
+"""Registers the services that add-ons run inside a coordinator (service.py)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo_ray.first_seen.server import FirstSeenRequests
+from dynamo_ray.redis.port import RedisPort
+from dynamo_ray.server.coordinator.service import ServiceHost
+
+
+class AddOns(NamedTuple):
+    first_seen: FirstSeenRequests
+    redis: RedisPort
+
+
+def add_ons_of(coordinator: ServiceHost, secrets: list[bytes]) -> AddOns:
+    return AddOns(FirstSeenRequests(coordinator), RedisPort(coordinator, secrets))
