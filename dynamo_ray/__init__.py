@@ -26,8 +26,7 @@ if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.blocking.client import Client
-    from dynamo_ray.client.blocking.exact import ExactKeys
-    from dynamo_ray.client.exact.api import AsyncExactKeys
+    from dynamo_ray.client.exact.api import AsyncExactKeys, ExactKeys
     from dynamo_ray.client.exact.locks import AsyncLock, Lock
     from dynamo_ray.client.results import CONCURRENT, ExactFound, ExactWritten, Found, Written
     from dynamo_ray.client.tracing.spans import as_spans
@@ -126,8 +125,7 @@ _HOMES = {
     "client.exact.locks": ("AsyncLock", "Lock"),
     "client.tracing.spans": ("as_spans",),
     "client.tracing.traces": ("Trace",),
-    "client.exact.api": ("AsyncExactKeys",),
-    "client.blocking.exact": ("ExactKeys",),
+    "client.exact.api": ("AsyncExactKeys", "ExactKeys"),
     "crdt.async_types": ("AsyncSharedDict", "AsyncSharedFlag", "AsyncSharedSet"),
     "crdt.blocking_types": ("SharedDict", "SharedFlag", "SharedSet"),
     "crdt.payloads": ("shared_contents",),

@@ -48,10 +48,9 @@ _MOVES = {
     ("client", ""): "crdt",
     ("client", "client"): "allowance:time_budget prefixes:ranges queueing:update_queue"
     " rows:arguments",
-    ("client", "client.blocking"): "background blocking_exact:exact blocking_methods:methods"
-    " caller_thread direct",
+    ("client", "client.blocking"): "background blocking_methods:methods caller_thread direct",
     ("client", "client.exact"): "exact_lanes:operations exact_operations:operations lock_driver"
-    " locks waits",
+    " locks waits blocking_exact:api",
     ("client", "client.tracing"): "spans staleness traces",
     ("client", "client.transport"): "alone:single_requests batching channels expiry_timer"
     " keyed_senders operations outcomes:reply_errors reply_errors requesting:failover seeds"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.exact.operations import ExactGets, ExactResult, ExactWrites, ForgottenError
@@ -12,6 +12,7 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.batches import batches_of
+from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.scan.listing import ExactRow, TooFewOwners
@@ -26,13 +27,6 @@ T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
-
-
-class _Write(NamedTuple):
-    key: bytes
-    value: bytes | None = None
-    condition: int | None = None
-    ttl_ms: int = 0
 
 
 class Values:
@@ -58,21 +52,26 @@ class Values:
 
         A key is skipped if the cluster has deleted it, or has the same or a later version.
         """
-        return await self._write(Kind.RESTORE, [_Write(*row) for row in rows])
+        return await self._write(
+            [ExactWrite(row.key, row.value, Kind.RESTORE, row.version, row.left_ms) for row in rows]
+        )
 
     async def put(self, rows: Sequence[ExactRow]) -> None:
         """Give exact keys the values and lifetimes of `rows`, whatever they hold."""
-        puts = [_Write(row.key, row.value, None, min(row.left_ms, TTL_MAX_MS)) for row in rows]
-        await self._write(Kind.PUT, puts)
+        puts = [
+            ExactWrite(row.key, row.value, Kind.PUT, None, min(row.left_ms, TTL_MAX_MS))
+            for row in rows
+        ]
+        await self._write(puts)
 
     async def delete(self, keys: Sequence[bytes]) -> None:
-        await self._write(Kind.DELETE, [_Write(key) for key in keys])
+        await self._write([ExactWrite(key, None, Kind.DELETE) for key in keys])
 
-    async def _write(self, kind: Kind, rows: Sequence[_Write]) -> set[bytes]:
+    async def _write(self, rows: Sequence[ExactWrite]) -> set[bytes]:
         done, deadline = set[bytes](), asyncio.get_running_loop().time() + RETRY_FOR_S
         while rows:
             with self._writes.ids(len(rows)) as ids:
-                results = list(zip(rows, await self._sent(kind, rows, ids, deadline), strict=True))
+                results = list(zip(rows, await self._sent(rows, ids, deadline), strict=True))
             answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
             done.update(row.key for row, one in answered if one.end == End.DONE)
             # Ids are rejected if this client's time was behind. It is now corrected, so retry.
@@ -80,20 +79,13 @@ class Values:
         return done
 
     async def _sent(
-        self, kind: Kind, rows: Sequence[_Write], ids: Sequence[bytes], deadline: float
+        self, rows: Sequence[ExactWrite], ids: Sequence[bytes], deadline: float
     ) -> list[Any]:
         ends: list[Any] = [None] * len(rows)
         left, options = [*range(len(rows))], OPTIONS
         while left:
-            some = [rows[at] for at in left]
-            columns = (
-                [row.key for row in some],
-                [row.value for row in some],
-                [int(kind)] * len(some),
-                [row.condition for row in some],
-                [row.ttl_ms for row in some],
-                [ids[at] for at in left],  # a retried operation keeps its id
-            )
+            # A retried operation keeps its id.
+            columns = tuple(zip(*[(*rows[at], ids[at]) for at in left], strict=True))
             failed = []
             for at, end in zip(left, await self._writes.many(columns, options), strict=True):
                 ends[at] = end

@@ -36,7 +36,6 @@ Checked = tuple[Mapping[Key, bytes | None], dict[Any, DynamoError]]
 # through client, coordinator and nodes without blocking any event loop for much over a millisecond,
 # and large enough to amortize the fixed cost of a request.
 KEYS_PER_REQUEST = 1000
-KEYS_PER_BATCH = 1000
 # A member handles a message of this size in two or three milliseconds.
 BYTES_PER_REQUEST = 1024 * 1024
 PUT_ID_BATCH = 64
@@ -188,7 +187,7 @@ def longest_of(column: Sequence[bytes | None]) -> int:
 def rows_that_fit(
     columns: Columns,
     start: int = 0,
-    max_keys: int = KEYS_PER_BATCH,
+    max_keys: int = KEYS_PER_REQUEST,
     max_bytes: int = BYTES_PER_REQUEST,
 ) -> int:
     """Return how many operations, from index `start` on, fit in one request (at least one)."""
@@ -307,7 +306,7 @@ def bool_of(name: str, given: Any) -> bool:
 
 def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
     """Return a time-out as a float. Raises BadRequestError unless it is between 0 and 3600 s."""
-    # Add a microsecond, so that an explicit time-out never equals the default. traffic.py must tell
+    # Add a microsecond, so that an explicit time-out never equals the default. FlowControl tells
     # them apart, because only an explicit time-out includes the time spent in the queue.
     wanted_s = seconds_of(name, timeout_s)
     if not 0 < wanted_s < 3600:

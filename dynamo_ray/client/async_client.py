@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import json
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray.client.add_ons import AsyncClientAddOns
 from dynamo_ray.client.arguments import (
     K,
     Key,
-    Row,
     check_change,
     closing_s_of,
     explain_swap,
@@ -25,8 +21,8 @@ from dynamo_ray.client.arguments import (
     ttl_ms_of,
     valid_keys,
     valid_puts,
-    value_bytes,
 )
+from dynamo_ray.client.base import BaseClient
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
@@ -37,30 +33,22 @@ from dynamo_ray.client.options import (
     TypedCodec,
 )
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
-from dynamo_ray.client.results import Found, Written, left_ms, written_of
+from dynamo_ray.client.results import Found, Written, written_of
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.tracing.requests import traced
+from dynamo_ray.client.tracing.spans import with_spans
 from dynamo_ray.client.tracing.traces import Trace
-from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.reply_errors import outcomes_of
-from dynamo_ray.client.transport.session import Session
-from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
+from dynamo_ray.client.transport.shared_sessions import share_session
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.codecs import CodecName
-from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import (
-    BadRequestError,
-    ClosedError,
     DynamoError,
     InvalidContextError,
-    OperationTimeoutError,
-    OverloadedError,
-    TooManySiblingsError,
-    UnavailableError,
     WrongTypeError,
 )
-from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver, V, resolver_of
 
 if TYPE_CHECKING:
@@ -68,40 +56,20 @@ if TYPE_CHECKING:
     from dynamo_ray.client.tracing.staleness import Staleness
 
 T = TypeVar("T")
-UPDATE_TRIES = 5
-UPDATE_PAUSE_S = 0.1
 
 
 @with_old_names("ask", "begin_update", "more_keys", "more_rows", "share", "write_back")
-class AsyncClient(AsyncClientAddOns, Generic[V]):
+class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
     """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
 
-    Reads and writes take these options; `with_options` returns a copy with different defaults:
-
-    - `r`: how many owners must answer a read.
-    - `w`: how many nodes must store a write.
-    - `strict`: count only the key's owners toward the quorum, never stand-ins.
-    - `timeout_s`: how long to wait for the result.
-
-    Values are bytes, unless `connect` or `with_options` was given a `codec`.
-
-    A failed single-key operation raises an exception from dynamo_ray.errors. A multi-key operation
-    raises BatchError, whose `failures` maps each failed key to its error.
+    It has the methods, options and errors of Client. Those that send requests are coroutines.
     """
 
     _coding = BYTES
 
-    def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
-        super().__init__()
-        self._shared = SharedSession(session)
-        self._in_flight = _InFlight()
-        self._resolver = resolver
-        timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
-        self._get_options = self._put_options = BatchOptions(timeout_s)
-
     def _share(self) -> AsyncClient[V]:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
-        self._shared = share_session(self._shared)
+        self._shared = with_spans(share_session(self._shared))
         return self
 
     @overload
@@ -148,11 +116,6 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
     def _raw(self: AsyncClient[Any]) -> AsyncClient:
         """This client without its codec."""
         return self if self._coding is BYTES else self.with_options(codec=bytes)
-
-    @property
-    def timeout_s(self) -> float:
-        """The default time-out of operations, in seconds."""
-        return self._shared.traffic.current_s(self._get_options.timeout_s)
 
     async def get(
         self,
@@ -240,7 +203,8 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
         `change` is called once. It receives None for a missing key, and can return None to delete
         the key. If the key has siblings, `resolver` first merges them into one value. The new value
         keeps the old expiry unless `ttl_s` is given. Within one process, updates of the same key
-        take turns, each for up to 5 s. If the write times out, it is retried.
+        take turns, each for up to 5 s. If the write times out, it is retried. With a synchronous
+        client, `change` runs in the calling thread and may use the client.
 
         Raises ConflictError if the key has siblings and there is no resolver. Also raises the
         errors of `get` and `put`.
@@ -271,67 +235,6 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
         except BaseException:
             turn.end()
             raise
-
-    async def _write_back(
-        self,
-        key: Key,
-        changed: Any,
-        found: Found,
-        timeout_s: float | TimeBudget | None = None,
-        ttl_s: float | None = None,
-    ) -> Written:
-        """Do the second half of an `update`: replace the values read (`found`) with `changed`.
-
-        If `changed` is None, the key is deleted. A write that times out is retried with the same
-        put id.
-        """
-        budget = TimeBudget.of(timeout_s)
-        value = None if changed is None else value_bytes(changed)
-        row = put_row(key, value, found.context, None if value is None else ttl_s)
-        if value is not None and ttl_s is None and found.expiry_ms:
-            return await self._write_expiring(row, found, budget)
-        return await self._write_with_retries(row, found, False, budget)
-
-    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
-        """Make a put whose value expires together with that of `found`."""
-        row = (*row[:-1], absolute_ttl(found.expiry_ms))
-        return await self._write_with_retries(row, found, True, budget)
-
-    async def _write_with_retries(
-        self,
-        row: Row,
-        found: Found,
-        keeps_expiry: bool,
-        budget: TimeBudget,
-        sent: asyncio.Future[bytes] | None = None,
-    ) -> Written:
-        """Make the put of an update. `sent` is its first attempt, if that has already begun."""
-        unknown: OperationTimeoutError | None = None
-        for _ in range(UPDATE_TRIES):
-            if budget.is_exhausted and unknown is not None:
-                break
-            try:
-                with budget.step() as left_s:
-                    if sent is not None:
-                        first, sent = sent, None
-                        return Written(await first)
-                    options = self._options(self._put_options, timeout_s=left_s)
-                    return await self._write(row, options.again() if unknown else options)
-            except OperationTimeoutError as error:
-                unknown = error
-            except BadRequestError as error:
-                if unknown is not None or not keeps_expiry:
-                    raise unknown or error from None
-                # Older releases accept only a TTL, not an absolute expiry time.
-                row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
-            except (OverloadedError, UnavailableError, TooManySiblingsError):
-                if unknown is None:
-                    raise
-                # This attempt was not applied, but an earlier one may be (rule known-outcomes).
-                with budget.step():
-                    await asyncio.sleep(UPDATE_PAUSE_S)
-        assert unknown is not None
-        raise unknown
 
     async def get_many(
         self,
@@ -453,45 +356,10 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
 
         return await position.rows(lambda: self._more_keys(position), get)
 
-    async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
-        await self._write(put_row(key, None, context, None), self._options(self._put_options))
-
-    def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return what a change of a shared value must have in common with others to join them.
-
-        Also return its overall time limit, if any, and how long it may wait for its turn.
-        """
-        traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
-        overall_s = traffic.overall_s(timeout_s)
-        options = id(self._shared.on_trace), reads, self._put_options.request, overall_s is None
-        return options, overall_s, traffic.patience_s(timeout_s)
-
-    async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
-        """Acquire the lock under which this process reads and then writes `key`."""
-        lock = self._new_lock(key)
-        if not lock.try_take():
-            with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
-                await self._in_loop(partial(lock.take, left_s))
-        return lock
-
-    def _new_lock(self, key: bytes) -> UpdateLock:
-        return UpdateLock(self._shared.turns, key)
-
-    async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a step that needs the event loop, even if the call does not (caller_thread.py)."""
-        return await wait()
-
     @property
     def exact(self) -> AsyncExactKeys[V]:
         """The API for exact keys, which are linearizable and have a separate namespace."""
         return AsyncExactKeys(self._prepare_exact, self._coding)
-
-    def _prepare_exact(
-        self, timeout_s: float | None
-    ) -> tuple[SharedSession, _InFlight, BatchOptions]:
-        options = self._options(self._get_options, timeout_s=timeout_s)
-        current_s = self._shared.traffic.current_s(options.timeout_s)
-        return self._shared, self._in_flight, BatchOptions(current_s)
 
     async def staleness(self, for_s: float = 5.0) -> Staleness:
         """Measure how likely a read is to miss a recent write, for each choice of R and W.
@@ -503,23 +371,12 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
 
         return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 
-    async def _ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
-        """Send an administrative request, such as status, to a coordinator; return the reply."""
-        timeout_s = self._shared.traffic.current_s(self._options(self._get_options).timeout_s)
-        answer = await self.session.request(kind, fields, timeout_s)
-        return [json.loads(one) if isinstance(one, str) else one for one in answer]
-
     def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
         requests = self._shared.single_requests
         if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
             return None
         options = self._get_options, self._put_options
         return DirectCalls(requests, options, self._resolver, self._opened, background, user)
-
-    @property
-    def session(self) -> Session:
-        """The session that holds this client's connections."""
-        return self._shared.session
 
     async def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the client.
@@ -541,46 +398,6 @@ class AsyncClient(AsyncClientAddOns, Generic[V]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-    def _options(
-        self,
-        usual: BatchOptions,
-        name: str = "",
-        quorum: int | None = None,
-        strict: bool | None = None,
-        timeout_s: float | None = None,
-    ) -> BatchOptions:
-        self._check_loop()
-        if self._in_flight.closed:
-            raise ClosedError("the client is closed; connect again")
-        if quorum is None and strict is None and timeout_s is None:  # saves a call
-            return usual
-        return usual.overridden(name, quorum, strict, timeout_s)
-
-    def _check_loop(self) -> None:
-        try:
-            is_ours = asyncio.get_running_loop() is self._shared.loop
-        except RuntimeError:
-            is_ours = False
-        if not is_ours:
-            raise BadRequestError(
-                "this client belongs to another event loop; call connect_async in the current loop,"
-                " or call connect for a synchronous client that works in any loop or thread"
-            )
-
-    async def _write(self, row: Row, options: BatchOptions) -> Written:
-        sender = self._shared.single_requests.sender
-        future = None if sender is None else sender.submit(row, options)
-        # Batch puts that keep their expiry separately, because older releases reject any request
-        # that contains such a put.
-        in_flight = self._in_flight
-        client = in_flight if row[-1] <= TTL_MAX_MS else None
-        in_flight.count += 1  # quicker than `with`
-        try:
-            context = await (future or self._shared.puts.add(row, options, client))
-        finally:
-            in_flight.end()
-        return tuple.__new__(Written, (context,))  # skips the constructor's Python code
 
     async def _write_many(
         self,
@@ -609,34 +426,3 @@ def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_clo
     parts += [f"codec={coding.codec.name!r}"] if coding.codec else []
     parts += ["closed"] if is_closed else [] if client else ["not yet connected"]
     return f"{kind}({', '.join(parts)})"
-
-
-class _InFlight:
-    __slots__ = ("_idle", "closed", "count")
-
-    def __init__(self) -> None:
-        self.closed = False
-        self.count = 0
-        self._idle: asyncio.Event | None = None
-
-    def __enter__(self) -> None:
-        self.count += 1
-
-    def __exit__(self, *_: object) -> None:
-        self.end()
-
-    def end(self) -> None:
-        self.count -= 1
-        if self._idle is not None and not self.count:
-            self._idle.set()
-
-    async def drain(self, timeout_s: float) -> None:
-        if self.count:
-            self._idle = asyncio.Event()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self._idle.wait()
-
-
-def wall_ms() -> int:
-    return runtime.wall_ms()

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.errors import BatchError, ClusterFullError, DynamoError, OverloadedError
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import in_daemon_thread as in_daemon_thread
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.errors import DynamoError
 
 T = TypeVar("T")
 
@@ -271,7 +271,6 @@ class _BulkWrite:
             self._written_at, self._tally.waits_for = runtime.monotonic(), None
 
     def _can_retry_separately(self, failures: dict[Any, DynamoError]) -> bool:
-        from dynamo_ray.errors import OverloadedError
 
         is_load = any(isinstance(error, OverloadedError) for error in failures.values())
         return not is_load and len(self._retries) < MAX_RETRY_TASKS
@@ -297,14 +296,11 @@ class _BulkWrite:
 
     async def _try(self, items: dict[bytes, Item]) -> dict[bytes, DynamoError]:
         from dynamo_ray.client.results import CONCURRENT
-        from dynamo_ray.errors import BatchError
 
         options = self._options
         extra: dict[str, Any] = {}
         if expiries := {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}:
-            extra["expiries_ms"] = (
-                expiries  # only exact keys have expiry times here (cli/keys/exact.py)
-            )
+            extra["expiries_ms"] = expiries  # only the writer of exact keys gets such items
         try:
             await self._client.put_many(
                 {key: item.value for key, item in items.items()},
@@ -325,6 +321,5 @@ def _is_temporary(error: DynamoError) -> bool:
 
 
 def _is_full(error: DynamoError) -> bool:
-    from dynamo_ray.errors import ClusterFullError
 
     return isinstance(error, ClusterFullError)

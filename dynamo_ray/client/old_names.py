@@ -11,7 +11,7 @@ Class = TypeVar("Class", bound=type[Any])
 def with_old_names(*names: str) -> Callable[[Class], Class]:
     """Return a class decorator that makes each `name` an alias of `_name`, hidden from `dir`."""
 
-    def add_aliases(cls: Class) -> Class:
+    def add_aliases(cls: Any) -> Any:
         for name in names:
             setattr(cls, name, getattr(cls, f"_{name}"))
         cls.__dir__ = lambda self: set(object.__dir__(self)).difference(names)

@@ -28,6 +28,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.process import runtime
 
 T = TypeVar("T")
+Fetch = TypeVar("Fetch")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
 KEYS_PER_PAGE = 1000
@@ -58,11 +59,11 @@ class ScanCursor:
     def __init__(
         self,
         prefix: Key,
-        after: Key | None,
-        limit: int | None,
-        partial: bool,
-        r: int | None,
-        timeout_s: float | None,
+        after: Key | None = None,
+        limit: int | None = None,
+        partial: bool = False,
+        r: int | None = None,
+        timeout_s: float | None = None,
     ) -> None:
         self._left = None if limit is None else int_of("limit must be an integer", limit)
         if self._left is not None and self._left < 0:
@@ -147,53 +148,39 @@ class RowBuffer(Generic[T]):
             self._reading = None
 
 
-class AsyncRange(AsyncIterator[T], Generic[T]):
+class _BaseRange(Generic[T, Fetch]):
+    def __init__(self, position: ScanCursor, fetch_more: Fetch, decode: Decode[T] = None) -> None:
+        self._rows: RowBuffer[T] = RowBuffer(position)
+        self._fetch_more, self._decode = fetch_more, decode
+
+    @property
+    def degraded(self) -> bool:
+        """True if keys may be missing because too few nodes replied (only with `partial=True`)."""
+        return self._rows.position.degraded
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(prefix={self._rows.position.prefix!r})"
+
+
+class AsyncRange(_BaseRange[T, FetchPage[T]], AsyncIterator[T]):
     """The single-use async iterator that `AsyncClient.keys` and `AsyncClient.scan` return.
 
     Several tasks may share it; each key goes to one of them.
     """
 
-    def __init__(self, position: ScanCursor, more: FetchPage[T], decode: Decode[T] = None) -> None:
-        self._decode = decode
-        self._rows: RowBuffer[T] = RowBuffer(position)
-        self._more = more
-
-    @property
-    def degraded(self) -> bool:
-        """True if keys may be missing because too few nodes replied (only with `partial=True`)."""
-        return self._rows.position.degraded
-
     async def __anext__(self) -> T:
         while not self._rows.read:
-            if not await self._rows.fetch_more(self._more):
+            if not await self._rows.fetch_more(self._fetch_more):
                 raise StopAsyncIteration
         row = self._rows.read.popleft()
         return row if self._decode is None else self._decode(row)
 
-    def __repr__(self) -> str:
-        return f"AsyncRange(prefix={self._rows.position.prefix!r})"
 
-
-class Range(Iterator[T], Generic[T]):
+class Range(_BaseRange[T, Callable[[RowBuffer[T]], bool]], Iterator[T]):
     """The single-use iterator that `Client.keys` and `Client.scan` return.
 
     Several threads may share it; each key goes to one of them.
     """
-
-    def __init__(
-        self,
-        position: ScanCursor,
-        fetch_more: Callable[[RowBuffer[T]], bool],
-        decode: Decode[T] = None,
-    ) -> None:
-        self._decode = decode
-        self._rows: RowBuffer[T] = RowBuffer(position)
-        self._fetch_more = fetch_more
-
-    @property
-    def degraded(self) -> bool:
-        """True if keys may be missing because too few nodes replied (only with `partial=True`)."""
-        return self._rows.position.degraded
 
     def __next__(self) -> T:
         while True:
@@ -202,9 +189,6 @@ class Range(Iterator[T], Generic[T]):
                 return row if self._decode is None else self._decode(row)
             if not self._fetch_more(self._rows):
                 raise StopIteration
-
-    def __repr__(self) -> str:
-        return f"Range(prefix={self._rows.position.prefix!r})"
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
         """Show the next rows in a notebook, without consuming them."""

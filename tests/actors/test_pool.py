@@ -55,7 +55,7 @@ def shrink(cluster: dynamo_ray.Cluster) -> None:
 async def all_have(clients: list[Any], count: int) -> None:
     """Wait until each client is connected to exactly `count` coordinators."""
     for client in clients:
-        channels = client.session._channels
+        channels = client.session.channels
         await until(lambda c=channels: len(c) == count and all(o.connected for o in c.values()))
 
 

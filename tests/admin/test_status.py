@@ -29,7 +29,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
     async def scenario() -> None:
         async with Loopback(tmp_path, zones=("a", "b")) as cluster:
             client = await cluster.connect()
-            await until(lambda: len(client.session._channels) == 2)
+            await until(lambda: len(client.session.channels) == 2)
             await client.put_many({f"key:{i}": b"x" for i in range(100)}, w=3)
             found = await status(client.session, client_credentials(cluster.token))
             assert found.healthy and found.name == "loopback"

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import pytest
 
 import dynamo_ray
-from dynamo_ray.client.blocking.exact import ExactKeys
+from dynamo_ray.client.exact.api import ExactKeys
 from dynamo_ray.core.messages.kinds import STATUS
 from tests.client.callers import End, Work, end_of, handler, in_a_fork, in_a_loop, in_threads
 from tests.client.contract import fresh

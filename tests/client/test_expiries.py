@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.client import async_client
+from dynamo_ray.client import base
 from dynamo_ray.client.results import Found, left_ms
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.messages import encoding
@@ -42,7 +42,7 @@ def test_expiry_is_computed_from_duration_or_kept_end() -> None:
 def test_update_keeps_expiry_despite_wrong_client_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, off_ms: int
 ) -> None:
-    monkeypatch.setattr(async_client, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
+    monkeypatch.setattr(base, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
 
     async def updated() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
@@ -74,7 +74,7 @@ def test_update_keeps_expiry_with_members_of_earlier_release(
 ) -> None:
     """Other operations that are sent at the same time also succeed."""
     of_an_earlier_release(monkeypatch, members)
-    monkeypatch.setattr(async_client, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
+    monkeypatch.setattr(base, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
 
     async def updated() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:

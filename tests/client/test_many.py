@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.arguments import BYTES_PER_REQUEST, KEYS_PER_REQUEST, put_row
-from dynamo_ray.client.async_client import UPDATE_TRIES, AsyncClient
+from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.base import UPDATE_TRIES
 from dynamo_ray.client.results import Found
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions

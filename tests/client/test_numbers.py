@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from dynamo_ray.client.arguments import quorum_of, timeout_of, ttl_ms_of
-from dynamo_ray.client.exact.api import amount_bytes, condition_of
+from dynamo_ray.client.exact.arguments import amount_bytes, condition_of
 from dynamo_ray.client.ranges import ScanCursor
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 

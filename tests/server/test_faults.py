@@ -26,7 +26,7 @@ def all_keys(load: Load) -> list[bytes]:
 
 def are_connected(client: Any) -> bool:
     """Return whether the client is connected to every coordinator that it knows."""
-    return all(channel.connected for channel in client.session._channels.values())
+    return all(channel.connected for channel in client.session.channels.values())
 
 
 def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) ->
     async def story() -> None:
         async with Loopback(tmp_path, coordinators=3) as cluster:
             client = await cluster.connect(nodes_too=True)
-            await until(lambda: len(client.session._channels) == 3)
+            await until(lambda: len(client.session.channels) == 3)
             async with Load(client, workers=32) as load:
                 for name in ("c1", "c2"):
                     await load.more(100)
@@ -254,7 +254,7 @@ def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path)
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
-            await until(lambda: len(client.session._channels) == 2 and are_connected(client))
+            await until(lambda: len(client.session.channels) == 2 and are_connected(client))
             async with Load(client) as load:
                 await load.more(200)
                 cluster.hang("c1")
@@ -280,7 +280,7 @@ def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path)
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
-            await until(lambda: len(client.session._channels) == 2 and are_connected(client))
+            await until(lambda: len(client.session.channels) == 2 and are_connected(client))
             await client.put_many({f"key:{i}": b"0" for i in range(100)})
             cut = cluster.coordinators["c1"]
             for peer in cut.peers.values():
@@ -311,7 +311,7 @@ def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None
     async def story() -> None:
         async with Loopback(tmp_path, settings=settings) as cluster:
             client = await cluster.connect(timeout_s=0.8)
-            await until(lambda: len(client.session._channels) == 2 and are_connected(client))
+            await until(lambda: len(client.session.channels) == 2 and are_connected(client))
             cluster.hang("c1")
             for i in range(4):  # the first or the second put goes to the hung coordinator
                 await client.put("key", b"old %d" % i)

@@ -23,7 +23,7 @@ PATIENT = {"suspect_s": 5.0}
 
 
 def size(client: Any) -> int:
-    return len(client.session._channels)
+    return len(client.session.channels)
 
 
 def busy_coordinators(cluster: Loopback) -> list[str]:

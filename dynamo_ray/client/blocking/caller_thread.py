@@ -9,18 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dynamo_ray.client.arguments import Key, Row
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.direct import DirectCalls
+from dynamo_ray.client.blocking.methods import BlockingClient
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.client.blocking.client import Client
 
 T = TypeVar("T")
 
@@ -28,7 +26,7 @@ T = TypeVar("T")
 class CallerThreadClient(AsyncClient):
     """A copy of a blocking client's AsyncClient for one call, which `run` makes."""
 
-    def __init__(self, client: AsyncClient, blocking: Client, direct: DirectCalls) -> None:
+    def __init__(self, client: AsyncClient, blocking: BlockingClient, direct: DirectCalls) -> None:
         self.__dict__.update(client.__dict__)
         self._client = client
         self._blocking = blocking

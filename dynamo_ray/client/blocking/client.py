@@ -31,9 +31,9 @@ from dynamo_ray.client.blocking.background import (
 )
 from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.blocking.direct import DirectCalls
-from dynamo_ray.client.blocking.exact import ExactKeys
 from dynamo_ray.client.blocking.methods import documented_like, wraps_async
 from dynamo_ray.client.coding import BYTES, coding_of
+from dynamo_ray.client.exact.api import ExactKeys
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
@@ -44,7 +44,7 @@ from dynamo_ray.client.options import (
     T,
     TypedCodec,
 )
-from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
+from dynamo_ray.client.ranges import Range, ScanOptions
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.tracing.requests import check_trace
@@ -210,6 +210,7 @@ class Client(ClientAddOns, Generic[V]):
         written = direct and direct.delete(key, context, options, self._options)
         return written or self._call("delete", key, context, **options)
 
+    @documented_like(AsyncClient.update)
     def update(
         self,
         key: Key,
@@ -219,16 +220,6 @@ class Client(ClientAddOns, Generic[V]):
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> Written:
-        """Read the key, call `change(value)`, and write the result with the context of the read.
-
-        `change` runs once, in the calling thread, and may use this client. It receives None for a
-        missing key, and can return None to delete the key. If the key has siblings, `resolver`
-        first merges them into one value. The new value keeps the old expiry unless `ttl_s` is
-        given. Within one process, updates of the same key take turns, each for up to 5 s.
-
-        Raises ConflictError if the key has siblings and there is no resolver. Also raises the
-        errors of `get` and `put`.
-        """
         budget = TimeBudget(timeout_s)
         with SyncUpdateLock() as turn:
             found: Found = self._run_here(
@@ -256,17 +247,8 @@ class Client(ClientAddOns, Generic[V]):
         return self._call_many("delete_many", read_keys(keys), **options)
 
     @documented_like(AsyncClient.keys)
-    def keys(
-        self,
-        prefix: Key = b"",
-        *,
-        after: Key | None = None,
-        limit: int | None = None,
-        partial: bool = False,
-        r: int | None = None,
-        timeout_s: float | None = None,
-    ) -> Range[bytes]:
-        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), False)
+    def keys(self, prefix: Key = b"", **terms: Unpack[ScanOptions]) -> Range[bytes]:
+        return self._range(Client.keys, prefix, False, terms)
 
     @overload
     def scan(
@@ -280,17 +262,9 @@ class Client(ClientAddOns, Generic[V]):
 
     @documented_like(AsyncClient.scan)
     def scan(
-        self,
-        prefix: Key = b"",
-        *,
-        values: bool = True,
-        after: Key | None = None,
-        limit: int | None = None,
-        partial: bool = False,
-        r: int | None = None,
-        timeout_s: float | None = None,
+        self, prefix: Key = b"", *, values: bool = True, **terms: Unpack[ScanOptions]
     ) -> Range[Any]:
-        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), values)
+        return self._range(Client.scan, prefix, values, terms)
 
     @wraps_async(AsyncClient.staleness)
     def staleness(self, for_s: float = 5.0) -> Any:

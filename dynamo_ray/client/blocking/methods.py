@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from inspect import signature
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
-from dynamo_ray.client.arguments import read_mapping
-from dynamo_ray.client.coding import BYTES
+from dynamo_ray.client.arguments import Key, read_mapping
+from dynamo_ray.client.blocking.direct import DirectCalls
+from dynamo_ray.client.coding import BYTES, Coding
 from dynamo_ray.client.ranges import Range, RowBuffer, ScanCursor
+from dynamo_ray.client.results import Found
 from dynamo_ray.errors import DynamoError
 
 Async = TypeVar("Async")
 Sync = TypeVar("Sync")
 Method = TypeVar("Method", bound=Callable[..., Any])
+Operation = Callable[[Any], Coroutine[Any, Any, Any]]  # takes the asynchronous counterpart
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -37,12 +40,23 @@ def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
     return document
 
 
+class BlockingClient(Protocol):
+    """What the parts of a synchronous Client need from it."""
+
+    _coding: Coding
+    _options: dict[str, Any]
+
+    def get(self, key: Key) -> Found[Any]: ...
+
+    def _direct(self) -> DirectCalls | None: ...
+
+    def _run(self, operation: Operation, timeout_s: float | None = None) -> Any: ...
+
+
 class BlockingMethods:
     _coding = BYTES
 
-    def _run(
-        self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
-    ) -> Any:
+    def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
         raise NotImplementedError
 
     def _call(self, name: str, *args: Any, **options: Any) -> Any:
@@ -64,7 +78,13 @@ class BlockingMethods:
         results: dict[Any, Any] = self._call(name, rows, **copied)
         return results
 
-    def _range(self, position: ScanCursor, values: bool) -> Range[Any]:
+    def _range(
+        self, method: Callable[..., Any], prefix: Key, values: bool, terms: Mapping[str, Any]
+    ) -> Range[Any]:
+        for name in terms.keys() - signature(method).parameters:
+            raise TypeError(f"{method.__qualname__}() got an unexpected keyword argument {name!r}")
+        position = ScanCursor(prefix, **terms)
+
         def fetch_more(rows: RowBuffer[Any]) -> bool:
             has_more: bool = self._run(
                 lambda client: rows.fetch_more(client._more_rows if values else client._more_keys),

@@ -2,4 +2,4 @@
 
 from dynamo_ray.moved import keep_names
 
-keep_names(__name__, "api")
+keep_names(__name__, "api", "arguments", "writer")

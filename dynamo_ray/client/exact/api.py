@@ -1,4 +1,4 @@
-"""The asyncio API for exact (linearizable) keys, available as `AsyncClient.exact`.
+"""The API for exact (linearizable) keys: `AsyncClient.exact`, and its wrapper `Client.exact`.
 
 Each write has a unique id, so it is applied at most once even if it is resent.
 """
@@ -6,100 +6,73 @@ Each write has a unique id, so it is applied at most once even if it is resent.
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Generic, Literal, NamedTuple, Unpack, overload
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any, Generic, Literal, Unpack, overload
 
-from dynamo_ray.client.add_ons import AsyncExactAddOns
+from dynamo_ray.client.add_ons import AsyncExactAddOns, ExactAddOns
 from dynamo_ray.client.arguments import (
+    Checked,
     K,
     Key,
-    bool_of,
     check_change,
-    check_per_key,
     distinct_keys,
-    int_of,
     items_of,
     key_bytes,
     keys_bytes,
-    seconds_of,
+    read_keys,
     ttl_ms_of,
     valid_items,
     valid_puts,
     value_bytes,
 )
-from dynamo_ray.client.coding import BYTES, Coding
-from dynamo_ray.client.exact.locks import AsyncLock
-from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, found_of
+from dynamo_ray.client.blocking.background import detach_call
+from dynamo_ray.client.blocking.methods import BlockingClient, documented_like, wraps_async
+from dynamo_ray.client.coding import BYTES
+from dynamo_ray.client.exact.arguments import (
+    ANY,
+    amount_bytes,
+    condition_of,
+    conditions_of,
+    renewal_ms_of,
+    version_of,
+    wait_limit_of,
+)
+from dynamo_ray.client.exact.locks import AsyncLock, Lock
+from dynamo_ray.client.exact.operations import ExactResult, found_of
+from dynamo_ray.client.exact.writer import ExactWriter
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
+    ExactPutManyOptions,
+    ExactPutOptions,
+    TimeoutOption,
 )
-from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
+from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.client.transport.reply_errors import outcomes_of
-from dynamo_ray.client.transport.shared_sessions import SharedSession
-from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.messages.exact import LATER_KINDS, End, Kind
+from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
     BadRequestError,
     ConditionFailedError,
     DynamoError,
-    NotANumberError,
-    OperationTimeoutError,
-    OverloadedError,
-    UnavailableError,
-    shown,
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import V
 
-FORGOTTEN_TRIES = 5
-UNKNOWN_TRIES = 5
 UPDATE_TRIES = 50
-UNKNOWN_PAUSE_S = 0.1
+CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 # The initial and the maximum limit of the random back-off between attempts of an update.
 PAUSE_S = 0.002
 MAX_PAUSE_S = 0.5
-INT64_LIMIT = 2**63
-
-# Takes a time-out; returns the session, the counter of this client's operations, and the options.
-Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
-
-
-# None is not the default, so that passing None by mistake cannot disable the condition.
-class _Any:
-    def __repr__(self) -> str:
-        return "any"
-
-
-ANY: Any = _Any()
-
-
-class Writes(NamedTuple):
-    kind: Kind
-    keys: Sequence[Key]
-    values: Sequence[bytes | None]
-    conditions: Sequence[int | None]
-    ttl_ms: int = 0
 
 
 @with_old_names("begin_update", "more_keys", "more_rows", "write_back")
-class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
-    """The API for exact (linearizable) keys, available as `client.exact`.
-
-    Every read returns the latest value, and conditional writes are atomic. Exact keys have a
-    separate namespace. An operation raises UnavailableError unless a majority of the key's owners
-    is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
-    """
-
-    def __init__(self, prepare: Prepare, coding: Coding = BYTES) -> None:
-        self._prepare = prepare
-        self._coding = coding
+class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
+    """The methods of ExactKeys as coroutines, available as `exact` of an AsyncClient."""
 
     @property
     def _raw(self: AsyncExactKeys[Any]) -> AsyncExactKeys:
@@ -159,16 +132,16 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         Also raises the same errors as `get`. After an OperationTimeoutError whose `maybe_applied`
         is True, the write may have been applied or may still take effect.
         """
-        condition = condition_of(if_absent, if_version)
-        row = key_bytes(key), self._coding.encode(value), int(Kind.PUT), condition, ttl_ms_of(ttl_s)
-        return written_of(await self._write(row, timeout_s))
+        condition, ttl_ms = condition_of(if_absent, if_version), ttl_ms_of(ttl_s)
+        write = ExactWrite(key_bytes(key), self._coding.encode(value), Kind.PUT, condition, ttl_ms)
+        return written_of(await self._write(write, timeout_s))
 
     async def delete(
         self, key: Key, *, if_version: int = ANY, timeout_s: float | None = None
     ) -> ExactWritten:
         """Delete the key. `if_version` and errors are the same as for `put`."""
-        row = key_bytes(key), None, int(Kind.DELETE), condition_of(False, if_version), 0
-        await self._write(row, timeout_s)
+        write = ExactWrite(key_bytes(key), None, Kind.DELETE, condition_of(False, if_version), 0)
+        await self._write(write, timeout_s)
         return ExactWritten(0)
 
     async def add(
@@ -187,8 +160,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         Raises NotANumberError if the value is not an integer or the sum does not fit in 64 bits.
         Also raises the same errors as `put`.
         """
-        row = key_bytes(key), amount_bytes(amount), int(Kind.ADD), None, ttl_ms_of(ttl_s)
-        return sum_of(await self._write(row, timeout_s))
+        write = ExactWrite(key_bytes(key), amount_bytes(amount), Kind.ADD, None, ttl_ms_of(ttl_s))
+        return sum_of(await self._write(write, timeout_s))
 
     async def renew(
         self, key: Key, ttl_s: float, *, if_version: int = ANY, timeout_s: float | None = None
@@ -202,8 +175,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         `if_version`. Also raises the same errors as `put`.
         """
         condition = condition_of(False, if_version)
-        row = key_bytes(key), None, int(Kind.RENEW), condition, renewal_ms_of(ttl_s)
-        return written_of(await self._write(row, timeout_s))
+        write = ExactWrite(key_bytes(key), None, Kind.RENEW, condition, renewal_ms_of(ttl_s))
+        return written_of(await self._write(write, timeout_s))
 
     async def update(
         self,
@@ -216,7 +189,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         """Atomically replace the key's value with `change(value)`, using compare-and-set.
 
         `change` receives None for a missing key, and can return None to delete the key. The new
-        value keeps the old expiry unless `ttl_s` is given.
+        value keeps the old expiry unless `ttl_s` is given. With a synchronous client, `change` runs
+        in the calling thread and may use the client.
 
         If another write gets in between, the update is retried, so `change` may run several times.
         Raises ConditionFailedError if every attempt conflicts, and otherwise the errors of `put`.
@@ -244,7 +218,9 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
         shared, _, options = self._prepare(budget.timeout_s)
-        turn = await shared.turn(shared.exact_locks, key_bytes(key), options.timeout_s, budget)
+        budget.begin(shared.traffic.overall_s(options.timeout_s))
+        with budget.step(shared.traffic.patience_s(options.timeout_s)) as left_s:
+            turn = await shared.exact_locks.take(key_bytes(key), left_s)
         try:
             with budget.step() as left_s:
                 return turn, await self._raw.get(key, timeout_s=left_s)
@@ -272,18 +248,18 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         kind = Kind.DELETE if value is None else Kind.PUT
         keeps_expiry = value is not None and ttl_s is None and found.left_s is not None
         ttl_ms = KEEP_TTL if keeps_expiry else 0 if value is None else ttl_ms_of(ttl_s)
-        row = key_bytes(key), value, int(kind), found.version, ttl_ms
+        write = ExactWrite(key_bytes(key), value, kind, found.version, ttl_ms)
         try:
             try:
                 with budget.step() as left_s:
-                    ended = await self._write(row, left_s, is_repeated=True)
+                    ended = await self._write(write, left_s, is_repeated=True)
             except BadRequestError:
                 if not keeps_expiry:
                     raise
                 # Older releases accept only a TTL, and cannot keep the current expiry.
-                row = (*row[:-1], ttl_ms_of(found.left_s))
+                write = write._replace(ttl_ms=ttl_ms_of(found.left_s))
                 with budget.step() as left_s:
-                    ended = await self._write(row, left_s, is_repeated=True)
+                    ended = await self._write(write, left_s, is_repeated=True)
             return ExactWritten(0) if value is None else written_of(ended)
         except ConditionFailedError:
             if tries >= UPDATE_TRIES or budget.is_exhausted:
@@ -325,12 +301,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Write many keys, checking each condition separately. Raises BatchError if some fail."""
-        valid, invalid = valid_puts(self._coding.encode_all(items))
-        conditions = conditions_of(valid, invalid, if_absent, if_versions)
-        values = list(valid.values())
-        writes = Writes(Kind.PUT, list(valid), values, conditions, ttl_ms_of(ttl_s))
-        results = await self._write_many(writes, timeout_s)
-        return self._coding.outcomes(valid, results, lambda some: map(written_of, some), invalid)
+        checked, ttl_ms = valid_puts(self._coding.encode_all(items)), ttl_ms_of(ttl_s)
+        return await self._write_many(Kind.PUT, checked, ttl_ms, timeout_s, if_versions, if_absent)
 
     async def delete_many(
         self,
@@ -340,11 +312,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Delete many keys, checking each condition separately. Raises BatchError if some fail."""
-        valid, invalid = valid_items(distinct_keys(keys))
-        conditions = conditions_of(valid, invalid, False, if_versions)
-        writes = Writes(Kind.DELETE, list(valid), [None] * len(valid), conditions)
-        results = await self._write_many(writes, timeout_s)
-        return self._coding.outcomes(valid, results, deleted_of, invalid)
+        checked = valid_items(distinct_keys(keys))
+        return await self._write_many(Kind.DELETE, checked, 0, timeout_s, if_versions)
 
     async def renew_many(
         self,
@@ -355,12 +324,8 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
         """Renew many keys, checking each condition separately. Raises BatchError if some fail."""
-        valid, invalid = valid_items(distinct_keys(keys))
-        conditions = conditions_of(valid, invalid, False, if_versions)
-        nothing = [None] * len(valid)
-        writes = Writes(Kind.RENEW, list(valid), nothing, conditions, renewal_ms_of(ttl_s))
-        results = await self._write_many(writes, timeout_s)
-        return self._coding.outcomes(valid, results, lambda some: map(written_of, some), invalid)
+        checked, ttl_ms = valid_items(distinct_keys(keys)), renewal_ms_of(ttl_s)
+        return await self._write_many(Kind.RENEW, checked, ttl_ms, timeout_s, if_versions)
 
     async def add_many(
         self,
@@ -378,10 +343,27 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
             except BadRequestError as error:
                 invalid[key] = error
         valid, unusable = valid_items(texts)
-        nothing = [None] * len(valid)
-        writes = Writes(Kind.ADD, list(valid), list(valid.values()), nothing, ttl_ms_of(ttl_s))
-        results = await self._write_many(writes, timeout_s)
-        return outcomes_of(valid, results, lambda some: map(sum_of, some), invalid | unusable)
+        checked = valid, invalid | unusable
+        return await self._write_many(Kind.ADD, checked, ttl_ms_of(ttl_s), timeout_s)
+
+    async def _write_many(
+        self,
+        kind: Kind,
+        checked: Checked,
+        ttl_ms: int,
+        timeout_s: float | None,
+        if_versions: Mapping[Key, int] | None = None,
+        if_absent: bool = False,
+    ) -> dict[Key, Any]:
+        valid, invalid = checked
+        conditions = conditions_of(valid, invalid, if_absent, if_versions)
+        writes = {
+            key: ExactWrite(key_bytes(key), value, kind, condition, ttl_ms)
+            for (key, value), condition in zip(valid.items(), conditions, strict=True)
+        }
+        results = await self._write_all(writes, timeout_s)
+        convert = _RESULTS.get(kind, written_of)
+        return self._coding.outcomes(valid, results, lambda some: map(convert, some), invalid)
 
     # ---- prefix queries
 
@@ -447,182 +429,141 @@ class AsyncExactKeys(AsyncExactAddOns, Generic[V]):
 
         return await position.rows(lambda: self._more_keys(position), get)
 
-    # ---- sending operations
 
-    async def _write(
-        self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
-    ) -> ExactResult:
-        """Write an exact key and return the outcome. With `is_repeated`, retry time-outs."""
-        shared, in_flight, options = self._prepare(timeout_s)
-        writes = shared.exact_writes
-        # An older release rejects a whole request if it lacks one of the operations. So those of
-        # later releases, and puts that keep their expiry, are batched separately.
-        client: Any = in_flight if row[-1] != KEEP_TTL else None
-        if row[2] in LATER_KINDS:
-            client = in_flight, LATER_KINDS[row[2]]
-        began = runtime.monotonic()
-        with in_flight:
+class ExactKeys(ExactAddOns, Generic[V]):
+    """The API for exact (linearizable) keys, available as `client.exact`.
+
+    Every read returns the latest value, and conditional writes are atomic. Exact keys have a
+    separate namespace. An operation raises UnavailableError unless a majority of the key's owners
+    is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
+    """
+
+    def __init__(self, client: BlockingClient) -> None:
+        self._client = client
+        self._coding = client._coding
+
+    def _run(
+        self,
+        operation: Callable[[AsyncExactKeys], Coroutine[Any, Any, Any]],
+        timeout_s: float | None = None,
+    ) -> Any:
+        return self._client._run(lambda client: operation(client.exact), timeout_s)
+
+    @documented_like(AsyncExactKeys.get)
+    def get(self, key: Key, **options: Unpack[TimeoutOption]) -> ExactFound[V]:
+        direct = self._client._direct()
+        found = None if direct is None else direct.get_exact(key, options, self._client._options)
+        if found is None:
+            found = self._call("get", key, **options)
+        return found if self._coding is BYTES else self._coding.result(key, found)
+
+    @documented_like(AsyncExactKeys.wait)
+    def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound[V]:
+        async def detached(exact: AsyncExactKeys) -> ExactFound:
+            detach_call()
+            return await exact.wait(key, after=after, timeout_s=timeout_s)
+
+        found: ExactFound[V] = self._run(detached, min(wait_limit_of(timeout_s), CONNECT_S))
+        return self._coding.result(key, found)
+
+    @documented_like(AsyncExactKeys.put)
+    def put(self, key: Key, value: V | Buffer, **options: Unpack[ExactPutOptions]) -> ExactWritten:
+        written: ExactWritten = self._call("put", key, self._coding.encode(value), **options)
+        return written
+
+    @wraps_async(AsyncExactKeys.delete)
+    def delete(self, key: Key, **options: Any) -> Any:
+        return self._call("delete", key, **options)
+
+    @wraps_async(AsyncExactKeys.add)
+    def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
+        return self._call("add", key, amount, **options)
+
+    @wraps_async(AsyncExactKeys.renew)
+    def renew(self, key: Key, ttl_s: float, **options: Any) -> Any:
+        return self._call("renew", key, ttl_s, **options)
+
+    @documented_like(AsyncExactKeys.update)
+    def update(
+        self,
+        key: Key,
+        change: Callable[[V | None], V | Buffer | None],
+        *,
+        ttl_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> ExactWritten:
+        budget = TimeBudget(timeout_s)
+        with SyncUpdateLock() as turn:
+            found: ExactFound = self._run(
+                lambda exact: turn.begin(exact._begin_update, key, change, ttl_s, budget),
+                timeout_s,
+            )
             tries = 0
             while True:
-                tries += 1
-                with writes.ids(1) as ids:
-                    one = (*row, *ids)
-                    try:
-                        return self._checked(await writes.add(one, options, client), row)
-                    except ForgottenError:
-                        if tries >= FORGOTTEN_TRIES:
-                            raise
-                    except OperationTimeoutError as error:
-                        if not is_repeated or not error.maybe_applied:
-                            raise
-                        return self._checked(
-                            await self._repeat(one, options, client, error, began), row
-                        )
+                changed = self._coding.changed(key, found, change)
+                outcome = self._call("_write_back", key, changed, found, tries, ttl_s, budget)
+                if isinstance(outcome, ExactWritten):
+                    return outcome
+                found, tries = outcome, tries + 1
 
-    def _checked(self, ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
-        try:
-            return check_result(ended, row)
-        except ConditionFailedError as error:
-            self._coding.decode_error(error)
-            raise
+    @documented_like(AsyncExactKeys.get_many)
+    def get_many(
+        self, keys: Iterable[Key], **options: Unpack[TimeoutOption]
+    ) -> dict[Key, ExactFound[V]]:
+        return self._coding.results(self._call_many("get_many", read_keys(keys), **options))
 
-    async def _repeat(
-        self,
-        row: tuple[Any, ...],
-        options: BatchOptions,
-        client: Any,
-        first_error: OperationTimeoutError,
-        began: float,
-    ) -> ExactResult:
-        """Resend a timed-out write with the same operation id, and return its outcome.
+    @documented_like(AsyncExactKeys.put_many)
+    def put_many(
+        self, items: Mapping[K, V | Buffer], **options: Unpack[ExactPutManyOptions]
+    ) -> dict[Key, ExactWritten]:
+        return self._call_many("put_many", self._coding.encode_all(items), **options)
 
-        `began` is the time of the first attempt. If the retries fail too, raises `first_error`.
-        """
-        shared, _, _ = self._prepare(None)
-        limit_s = shared.traffic.overall_s(options.timeout_s)
-        budget = TimeBudget.of(None if limit_s is None else began + limit_s - runtime.monotonic())
-        for _ in range(UNKNOWN_TRIES):
-            if budget.is_exhausted:
-                break
-            with budget.step(options.timeout_s) as left_s:
-                again = options.again()._replace(timeout_s=left_s or options.timeout_s)
-                try:
-                    ended: ExactResult = await shared.exact_writes.add(row, again, client)
-                    return ended
-                except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
-                    # A failed retry says nothing about the first try (rule known-outcomes).
-                    await asyncio.sleep(UNKNOWN_PAUSE_S)
-        raise first_error
+    @wraps_async(AsyncExactKeys.delete_many)
+    def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
+        return self._call_many("delete_many", read_keys(keys), **options)
 
-    async def _write_many(self, writes: Writes, timeout_s: float | None) -> list[Any]:
-        shared, in_flight, options = self._prepare(timeout_s)
-        kind, keys, values, conditions, ttl_ms = writes
-        encoded_keys = keys_bytes(keys)
-        results: list[Any] = [None] * len(encoded_keys)
-        rows: Sequence[int] = range(len(encoded_keys))
-        with in_flight:
-            for _ in range(FORGOTTEN_TRIES):
-                with shared.exact_writes.ids(len(rows)) as ids:
-                    columns = (
-                        [encoded_keys[row] for row in rows],
-                        [values[row] for row in rows],
-                        [int(kind)] * len(rows),
-                        [conditions[row] for row in rows],
-                        [ttl_ms] * len(rows),
-                        ids,
-                    )
-                    outcomes = await shared.exact_writes.many(columns, options)
-                for row, outcome in zip(rows, outcomes, strict=True):
-                    results[row] = outcome
-                rows = [row for row in rows if isinstance(results[row], ForgottenError)]
-                if not rows:
-                    break
-        return [
-            error_of_result(outcome, condition, key) or outcome
-            if isinstance(outcome, ExactResult)
-            else outcome
-            for outcome, condition, key in zip(results, conditions, keys, strict=True)
-        ]
+    @wraps_async(AsyncExactKeys.renew_many)
+    def renew_many(self, keys: Iterable[Key], ttl_s: float, **options: Any) -> Any:
+        return self._call_many("renew_many", read_keys(keys), ttl_s=ttl_s, **options)
 
+    @wraps_async(AsyncExactKeys.add_many)
+    def add_many(self, amounts: Mapping[Any, int], **options: Any) -> Any:
+        return self._call_many("add_many", items_of(amounts, "add_many"), **options)
 
-# ---- converting arguments and results
+    @documented_like(AsyncExactKeys.lock)
+    def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:
+        return Lock(self, key, ttl_s, wait_s)
 
+    @documented_like(AsyncExactKeys.keys)
+    def keys(self, prefix: Key = b"", **terms: Unpack[ExactScanOptions]) -> Range[bytes]:
+        return self._range(ExactKeys.keys, prefix, False, terms)
 
-def condition_of(if_absent: Any, if_version: Any) -> int | None:
-    """Convert `if_absent` and `if_version` to the version that the key must have for a write.
+    @overload
+    def scan(
+        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactScanOptions]
+    ) -> Range[tuple[bytes, ExactFound[V]]]: ...
 
-    Returns 0 if the key must not exist, and None if the write is unconditional.
-    """
-    is_absent = bool_of("if_absent", if_absent)
-    if if_version is ANY:
-        return 0 if is_absent else None
-    version = version_of("if_version", if_version)
-    if is_absent and version:
-        raise BadRequestError("if_absent and if_version are mutually exclusive; pass only one")
-    return version
+    @overload
+    def scan(
+        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ExactScanOptions]
+    ) -> Range[bytes]: ...
 
-
-def version_of(name: str, given: Any) -> int:
-    version = int_of(f"{name} must be an integer", given)
-    if not 0 <= version < INT64_LIMIT:
-        raise BadRequestError(f"{name} must be between 0 and 2^63 - 1, not {shown(version)}")
-    return version
-
-
-def wait_limit_of(timeout_s: float | None) -> float:
-    limit_s = math.inf if timeout_s is None else seconds_of("timeout_s", timeout_s)
-    if not limit_s > 0:
-        raise BadRequestError(f"timeout_s must be above 0, or None for no limit, not {limit_s:g}")
-    return limit_s
-
-
-def conditions_of(
-    good: Iterable[Key],
-    wrong: Mapping[Any, Any],
-    if_absent: Any,
-    if_versions: Mapping[Key, int] | None,
-) -> list[int | None]:
-    keys = list(good)
-    known = check_per_key("if_versions", if_versions, [*keys, *wrong])
-    return [condition_of(if_absent, known.get(key, ANY)) for key in keys]
-
-
-def renewal_ms_of(ttl_s: float) -> int:
-    # For a put, None means "never expires". A lease must not become permanent by such a mistake.
-    return ttl_ms_of(seconds_of("ttl_s", ttl_s))
-
-
-def amount_bytes(amount: Any) -> bytes:
-    number = int_of("the amount must be an integer", amount)
-    if not -INT64_LIMIT < number < INT64_LIMIT:
-        raise BadRequestError(
-            f"the amount to add must be above -2^63 and below 2^63, not {shown(number)}"
-        )
-    return b"%d" % number
-
-
-def error_of_result(ended: ExactResult, condition: int | None, key: Key) -> DynamoError | None:
-    if ended.end == End.REFUSED:
-        return ConditionFailedError(ended.version, ended.value, condition, key)
-    if ended.end == End.NO_NUMBER:
-        return NotANumberError(ended.version, ended.value, key)
-    return None
-
-
-def check_result(ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
-    error = error_of_result(ended, row[3], row[0])
-    if error is not None:
-        raise error
-    return ended
+    @documented_like(AsyncExactKeys.scan)
+    def scan(
+        self, prefix: Key = b"", *, values: bool = True, **terms: Unpack[ExactScanOptions]
+    ) -> Range[Any]:
+        return self._range(ExactKeys.scan, prefix, values, terms)
 
 
 def written_of(ended: ExactResult) -> ExactWritten:
     return ExactWritten(ended.version)
 
 
-def deleted_of(results: Sequence[ExactResult]) -> list[ExactWritten]:
-    return [ExactWritten(0)] * len(results)
-
-
 def sum_of(ended: ExactResult) -> int:
     return int(ended.value or b"0")
+
+
+_RESULTS: Mapping[Kind, Callable[[ExactResult], Any]] = {
+    Kind.ADD: sum_of,
+    Kind.DELETE: lambda _: ExactWritten(0),
+}

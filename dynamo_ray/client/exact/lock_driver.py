@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from dynamo_ray.client.exact.writer import Prepare
+from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.core.client.lock import Action, Fault, LockMachine, Loss, Phase, Step, Terms
 from dynamo_ray.errors import (
     BadRequestError,
@@ -21,12 +23,25 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 
-if TYPE_CHECKING:
-    from dynamo_ray.client.exact.api import AsyncExactKeys
-
 CLOCK_CHECK_S = 1.0  # an event loop's timers stand still while the machine is suspended
 CANCEL_S = 1.0  # the most that a cancelled caller waits for its attempt to be undone
 MIN_TIMER_S = 0.001  # uvloop runs shorter timers at once
+
+
+class LockKeys(Protocol):
+    """The part of AsyncExactKeys that a lock uses."""
+
+    _prepare: Prepare
+
+    async def get(self, key: bytes, *, timeout_s: float) -> ExactFound: ...
+    async def wait(self, key: bytes, *, after: int, timeout_s: float | None) -> ExactFound: ...
+    async def delete(self, key: bytes, *, if_version: int, timeout_s: float) -> ExactWritten: ...
+    async def put(
+        self, key: bytes, value: bytes, *, if_version: int, ttl_s: float, timeout_s: float
+    ) -> ExactWritten: ...
+    async def renew(
+        self, key: bytes, ttl_s: float, *, if_version: int, timeout_s: float
+    ) -> ExactWritten: ...
 
 
 class LockDriver:
@@ -68,7 +83,7 @@ class LockDriver:
                 return LockLostError(self.key, f"it could not be renewed: {why}")
         return None
 
-    async def acquire(self, exact: AsyncExactKeys) -> None:
+    async def acquire(self, exact: LockKeys) -> None:
         machine, (_, _, options) = self.machine, exact._prepare(None)
         machine.acquire(options.timeout_s, runtime.uptime_s())
         self._pid = runtime.process_id()
@@ -87,7 +102,7 @@ class LockDriver:
             late = "the attempt to take the lock ended before it was confirmed"
             raise machine.error or OperationTimeoutError(0, 0, False, late)
 
-    async def release(self, exact: AsyncExactKeys) -> None:
+    async def release(self, exact: LockKeys) -> None:
         """Free the lock, or end the wait for it. This goes on if the caller is cancelled."""
         if self.is_inherited:
             return
@@ -98,7 +113,7 @@ class LockDriver:
             if not task.cancelled():  # as it is at the end of `asyncio.run`, with the holder's task
                 task.result()
 
-    async def abandon(self, exact: AsyncExactKeys) -> None:
+    async def abandon(self, exact: LockKeys) -> None:
         """Begin a release, and return at once."""
         self._give_up()
         self._start(exact)
@@ -117,12 +132,12 @@ class LockDriver:
         self.machine.release(runtime.uptime_s())
         self._wake()
 
-    def _start(self, exact: AsyncExactKeys) -> asyncio.Task[None]:
+    def _start(self, exact: LockKeys) -> asyncio.Task[None]:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(exact))
         return self._task
 
-    async def _run(self, exact: AsyncExactKeys) -> None:
+    async def _run(self, exact: LockKeys) -> None:
         machine = self.machine
         while step := machine.next_step(runtime.uptime_s()):
             if step.action is Action.SLEEP:
@@ -139,7 +154,7 @@ class LockDriver:
                 raise
             self._wake()
 
-    async def _send(self, exact: AsyncExactKeys, step: Step) -> None:
+    async def _send(self, exact: LockKeys, step: Step) -> None:
         machine, key, ttl_s = self.machine, self.key, self.machine.terms.ttl_s
         action, version, timeout_s = step
         if action is Action.WAIT:
@@ -159,7 +174,7 @@ class LockDriver:
             write = exact.delete(key, if_version=version, timeout_s=timeout_s)
         machine.on_written((await write).version, runtime.uptime_s())
 
-    async def _wait(self, exact: AsyncExactKeys, version: int, timeout_s: float) -> None:
+    async def _wait(self, exact: LockKeys, version: int, timeout_s: float) -> None:
         limit_s = None if timeout_s == math.inf else timeout_s
         waiting = asyncio.create_task(exact.wait(self.key, after=version, timeout_s=limit_s))
         waiting.add_done_callback(lambda _: waiting.cancelled() or waiting.exception())

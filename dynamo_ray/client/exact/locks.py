@@ -5,18 +5,15 @@ from __future__ import annotations
 import math
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import NoReturn, Self
 
 from dynamo_ray.client.arguments import Key, key_bytes, seconds_of, ttl_ms_of
 from dynamo_ray.client.blocking.background import detach_call, is_exiting
-from dynamo_ray.client.exact.lock_driver import LockDriver
+from dynamo_ray.client.blocking.methods import BlockingMethods
+from dynamo_ray.client.exact.lock_driver import LockDriver, LockKeys
 from dynamo_ray.core.client.lock import Terms
 from dynamo_ray.errors import BadRequestError, DynamoError, LockLostError
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.client.blocking.exact import ExactKeys
-    from dynamo_ray.client.exact.api import AsyncExactKeys
 
 MIN_TTL_S = 1.0
 CONNECT_S = 60.0
@@ -87,7 +84,7 @@ class _BaseLock:
 class AsyncLock(_BaseLock):
     """A cluster-wide lock for one `async with` block. Create it with `client.exact.lock`."""
 
-    def __init__(self, exact: AsyncExactKeys, key: Key, ttl_s: float, wait_s: float | None) -> None:
+    def __init__(self, exact: LockKeys, key: Key, ttl_s: float, wait_s: float | None) -> None:
         super().__init__(key, ttl_s, wait_s)
         self._exact = exact
 
@@ -108,7 +105,9 @@ class AsyncLock(_BaseLock):
 class Lock(_BaseLock):
     """A cluster-wide lock for one `with` block. Create it with `client.exact.lock`."""
 
-    def __init__(self, exact: ExactKeys, key: Key, ttl_s: float, wait_s: float | None) -> None:
+    def __init__(
+        self, exact: BlockingMethods, key: Key, ttl_s: float, wait_s: float | None
+    ) -> None:
         super().__init__(key, ttl_s, wait_s)
         self._exact = exact
 
@@ -116,7 +115,7 @@ class Lock(_BaseLock):
         """Return True as soon as the lock is not held, or False after `timeout_s`."""
         limit_s = _limit_of("timeout_s", timeout_s)
 
-        async def wait(_: AsyncExactKeys) -> bool:
+        async def wait(_: LockKeys) -> bool:
             detach_call()
             return await self._driver.wait_lost(limit_s)
 
@@ -132,8 +131,8 @@ class Lock(_BaseLock):
         self._report_loss(raised)
 
 
-def acquire_blocking(driver: LockDriver, exact: ExactKeys) -> None:
-    async def acquire(keys: AsyncExactKeys) -> None:
+def acquire_blocking(driver: LockDriver, exact: BlockingMethods) -> None:
+    async def acquire(keys: LockKeys) -> None:
         detach_call()
         await driver.acquire(keys)
         if is_exiting():  # this event loop ends with the call
@@ -149,7 +148,7 @@ def acquire_blocking(driver: LockDriver, exact: ExactKeys) -> None:
         raise
 
 
-def release_blocking(driver: LockDriver, exact: ExactKeys) -> None:
+def release_blocking(driver: LockDriver, exact: BlockingMethods) -> None:
     if driver.is_inherited:
         return
     try:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, cast
 
 from dynamo_ray.client.arguments import Row
@@ -23,7 +24,6 @@ from dynamo_ray.client.transport.operations import (
     GetOperations,
     OperationKind,
     PutOperations,
-    settle_one,
 )
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.transport.session import Session
@@ -65,7 +65,7 @@ class TracedSession(SharedSession):
         self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks
         self.waits = shared.waits
-        self.single_requests = _NO_FAST_PATH
+        self.single_requests = cast("Any", SimpleNamespace(sender=None))  # no fast path
 
     async def leave(self, wait_s: float) -> None:
         await self.origin.leave(wait_s)
@@ -77,7 +77,7 @@ class _Unbatched(OperationKind):
         self.check(row)
         loop = self._traffic.loop
         future: asyncio.Future[Any] = loop.create_future()
-        settle = partial(settle_one, self._settle, future)
+        settle = partial(self._settle_one, future)
         self.send(tuple(zip(row)), options, loop.time(), settle, lambda row: not future.done())
         return future
 
@@ -96,10 +96,6 @@ class _ExactGets(_Unbatched, ExactGets):
 
 class _ExactWrites(_Unbatched, ExactWrites):
     pass
-
-
-class _NoFastPath:
-    sender = None
 
 
 class _RecordingSession:
@@ -145,7 +141,7 @@ class _Recorder:
             _log.exception("a client's trace callback raised an exception")
         self._on_answer(reply)
 
-    # ---- the Pool protocol (requesting.py)
+    # ---- the Pool protocol (transport/failover.py)
 
     @property
     def channels(self) -> _Recorder:
@@ -315,6 +311,3 @@ def operation_of(message: Any) -> str:
     if isinstance(message, ClientPut):
         return "delete" if all(value is None for value in message.values) else "put"
     return "get"
-
-
-_NO_FAST_PATH = cast("Any", _NoFastPath())

@@ -6,14 +6,15 @@ import asyncio
 import contextlib
 import json
 from collections import Counter, deque
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count, pairwise
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.client.transport.channels import call_channel
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.coordination.staleness import (
     Observation,
     Pair,
@@ -25,9 +26,6 @@ from dynamo_ray.core.coordination.staleness import (
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
-
-if TYPE_CHECKING:
-    from dynamo_ray.client.async_client import AsyncClient
 
 KEY = "dynamo-ray:staleness:%d"
 KEYS = 32  # enough to cover many sets of owners; the keys are overwritten repeatedly
@@ -139,7 +137,17 @@ class Staleness:
         return {**known, "missed_by_age_ms": dict(self.missed), "table": rows}
 
 
-async def measure_staleness(client: AsyncClient, for_s: float) -> Staleness:
+class ProbedClient(Protocol):
+    """The part of AsyncClient that a measurement uses."""
+
+    @property
+    def session(self) -> Session: ...
+    @property
+    def with_options(self) -> Callable[..., Any]: ...
+    async def delete_many(self, keys: list[str], *, timeout_s: float) -> object: ...
+
+
+async def measure_staleness(client: ProbedClient, for_s: float) -> Staleness:
     """Measure read staleness by probing for `for_s` seconds. Raises if no probe succeeds."""
     settings = client.session.settings
     probes = _Probes(client, settings)
@@ -172,7 +180,7 @@ async def measure_staleness(client: AsyncClient, for_s: float) -> Staleness:
 
 
 class _Probes:
-    def __init__(self, client: AsyncClient, settings: Settings) -> None:
+    def __init__(self, client: ProbedClient, settings: Settings) -> None:
         self.keys = [KEY % at for at in range(KEYS)]
         self.found = Probes()
         self.left_out = 0
@@ -259,7 +267,7 @@ async def _sleep_until(deadline: float) -> None:
         await asyncio.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)
 
 
-async def _read_counters(client: AsyncClient) -> tuple[int | None, Counter[str]]:
+async def _read_counters(client: ProbedClient) -> tuple[int | None, Counter[str]]:
     reads: int | None = None
     missed: Counter[str] = Counter()
     channels = client.session.channels

@@ -10,14 +10,13 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
+from dynamo_ray.client.arguments import KEYS_PER_REQUEST, bool_of, quorum_of, timeout_of
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_IN_FLIGHT = 4
-MAX_ROWS = 1000
 
 Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
@@ -197,7 +196,7 @@ class Batch:
         waiting, timeout_s = self._waiting, self._options.timeout_s
         while waiting and waiting[0][1].done():
             self._take(1)
-        batch = list(islice(waiting, MAX_ROWS)) if len(waiting) > MAX_ROWS else list(waiting)
+        batch = list(islice(waiting, KEYS_PER_REQUEST))
         if not batch or batch[-1][2] - batch[0][2] <= timeout_s / 4:
             return batch
         if self._sender.left_s(batch[0][2], timeout_s) >= timeout_s:

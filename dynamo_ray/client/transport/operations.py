@@ -15,7 +15,6 @@ from typing import Any
 
 from dynamo_ray.client.arguments import (
     BYTES_PER_REQUEST,
-    KEYS_PER_BATCH,
     KEYS_PER_REQUEST,
     Row,
     longest_of,
@@ -82,6 +81,8 @@ class OperationKind(ABC):
         self._traffic = traffic
         self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
         self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
+        self.left_s, self.ends_at, self.unsent = traffic.left_s, traffic.ends_at, traffic.unsent
+        self.begin_burst, self.end_burst = traffic.begin_burst, traffic.end_burst
 
     @abstractmethod
     def message(self, columns: Columns, options: BatchOptions) -> Any: ...
@@ -157,7 +158,7 @@ class OperationKind(ABC):
         return sender is not None and sender.waiting > 0
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        count = self._fit_count(columns, 0, KEYS_PER_BATCH) if len(columns[0]) > 1 else 1
+        count = self._fit_count(columns, 0) if len(columns[0]) > 1 else 1
         weight = self.weight(rows_from(columns, 0, count))
         return count if self._traffic.has_room(weight, on_room) else 0, weight
 
@@ -182,7 +183,7 @@ class OperationKind(ABC):
         sent_at: float,
     ) -> Request:
         columns = tuple(zip(row))
-        settle = partial(settle_one, self._settle, future)
+        settle = partial(self._settle_one, future)
         return self._traffic.resume(
             channel,
             self.message(columns, options),
@@ -192,18 +193,6 @@ class OperationKind(ABC):
             settle,
             lambda row: not future.done(),
         )
-
-    def left_s(self, since: float, timeout_s: float) -> float:
-        return self._traffic.left_s(since, timeout_s)
-
-    def ends_at(self, since: float, timeout_s: float) -> float:
-        return self._traffic.ends_at(since, timeout_s)
-
-    def begin_burst(self) -> None:
-        self._traffic.begin_burst()
-
-    def end_burst(self) -> None:
-        self._traffic.end_burst()
 
     def hold(self, rows: Rows) -> None:
         self._traffic.hold(self._size(rows))
@@ -215,8 +204,8 @@ class OperationKind(ABC):
         size = sum([len(row[0]) for row in rows]) + OPERATION_BYTES * len(rows)
         return size + sum([len(row[1] or b"") for row in rows]) if self.is_write else size
 
-    def unsent(self, since: float) -> Refused:
-        return self._traffic.unsent(since)
+    def _settle_one(self, future: asyncio.Future[Any], reply: Any, is_last: bool) -> None:
+        self._settle(reply, (future,), is_last)
 
     def _settle(self, reply: Any, futures: Sequence[asyncio.Future[Any]], is_last: bool) -> None:
         results = self.settled(reply, len(futures))
@@ -277,7 +266,7 @@ class OperationKind(ABC):
         while at < len(columns[0]):
             if len(parts) >= PARTS_IN_FLIGHT:
                 await parts[-PARTS_IN_FLIGHT].results
-            count = self._fit_count(columns, at, KEYS_PER_REQUEST)
+            count = self._fit_count(columns, at)
             since = self._traffic.since(since, options.timeout_s)
             one = _Part(self, rows_from(columns, at, count), options, since, results_of)
             parts.append(one)
@@ -325,27 +314,19 @@ class OperationKind(ABC):
     def _settings(self) -> Settings:
         return self._traffic.session.settings
 
-    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
+    def _fit_count(self, columns: Columns, start: int) -> int:
         share = self._traffic.share
         share_keys, left = share // self.key_weight, len(columns[0]) - start
         if left <= share_keys + share_keys // 4:  # a small rest is not worth a request of its own
             share_keys = left
-        keys = max(1, min(keys, self.max_keys, share_keys, self._settings.limits.batch_keys))
+        most = min(KEYS_PER_REQUEST, self.max_keys, self._settings.limits.batch_keys)
+        keys = max(1, min(most, share_keys))
         return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
 
     @property
     def max_keys(self) -> int:
         """The maximum number of keys per request, to keep the reply below the frame size limit."""
-        return KEYS_PER_BATCH
-
-
-def settle_one(
-    settle: Callable[[Any, Sequence[asyncio.Future[Any]], bool], None],
-    future: asyncio.Future[Any],
-    reply: Any,
-    is_last: bool,
-) -> None:
-    settle(reply, (future,), is_last)
+        return KEYS_PER_REQUEST
 
 
 class _Part:
@@ -373,9 +354,7 @@ class _Part:
                 async with asyncio.timeout_at(due):
                     await self._is_sent.wait()
             if asyncio.get_running_loop().time() > due + STALL_S:
-                await asyncio.sleep(
-                    STALL_GRACE_S
-                )  # the loop was blocked; read pending replies first
+                await asyncio.sleep(STALL_GRACE_S)  # the loop was blocked; read replies first
             if not self._is_sent.is_set() and self.is_late:
                 self.send()
 
@@ -489,10 +468,10 @@ class GetOperations(OperationKind):
         # After many missing keys the average is nearly 0, and a division by it would overflow.
         return max(1, int(self.request_bytes / max(1.0, self._bytes_per_key)))
 
-    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
+    def _fit_count(self, columns: Columns, start: int) -> int:
         # Duplicates of keys in the request are free, because each key is fetched only once.
         (requested,) = columns
-        end = start + super()._fit_count(columns, start, keys)
+        end = start + super()._fit_count(columns, start)
         if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
             while end < len(requested) and requested[end] in taken:
                 end += 1

@@ -36,6 +36,7 @@ VIEW_TIMEOUT_S = 0.5
 AVOID_S = 0.2
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
+NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
 # The most permissive limits, used until the charter is known. The cluster still checks sizes.
 LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
@@ -67,21 +68,19 @@ class Session:
             "the client has not yet received the cluster's id and settings; try "
             "again once the client is connected"
         )
-        self.settings = (
-            LOOSE_SETTINGS  # replaced by the cluster's settings once the charter is known
-        )
+        self.settings = LOOSE_SETTINGS
         self._config_json = ""  # as it was received
         self._digest = b""  # of the last view that a member sent
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
         self._seeds = list(seeds)
         self._credentials = credentials
-        self._options = options or Options(interval_s=1.0)
+        self.options = options or Options(interval_s=1.0)
         self._is_remote = not channels
         self._follows = self._is_remote or opens is not None
         opens = self._peer_of if self._is_remote else opens
         turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
-        self._channels = Channels(channels or {}, opens, turn, ring)
+        self.channels = Channels(channels or {}, opens, turn, ring)
         self._seed_peers = Seeds(self._peer)
         self._second_peer: Peer | None = None
         self._pending = 0
@@ -94,16 +93,8 @@ class Session:
         self._find_at = 0.0
 
     @property
-    def channels(self) -> Channels:
-        return self._channels
-
-    @property
-    def options(self) -> Options:
-        return self._options
-
-    @property
     def is_connected(self) -> bool:
-        return any(channel.connected for channel in self._channels.values())
+        return any(channel.connected for channel in self.channels.values())
 
     @property
     def cluster_key(self) -> Hashable:
@@ -111,7 +102,7 @@ class Session:
 
         Clients whose sessions have equal identifiers can share one session.
         """
-        transports = frozenset(type(channel) for channel in self._channels.values())
+        transports = frozenset(type(channel) for channel in self.channels.values())
         return self._cluster_id, self._credentials, transports
 
     def adopt(self, other: Session) -> None:
@@ -169,7 +160,7 @@ class Session:
         self._seed_peers.close()
         if self._second_peer is not None:
             self._second_peer.close()
-        self._channels.close()
+        self.channels.close()
 
     async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
         """Open a second connection to a coordinator, or return None if that fails.
@@ -189,7 +180,7 @@ class Session:
                 await asyncio.wait_for(self._idle.wait(), timeout_s)
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-        here = self._channels.here
+        here = self.channels.here
         if here is None:
             Request(self, message, timeout_s, on_answer)
         else:
@@ -200,18 +191,16 @@ class Session:
             answer = await call_channel(channel, kind, fields, timeout_s)
             if answer is not None:
                 return answer
-        raise ClusterNotFoundError(
-            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
-        )
+        raise ClusterNotFoundError(NO_ANSWER)
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        ordered = self._channels.ordered(keys)
+        ordered = self.channels.ordered(keys)
         if not ordered or not ordered[0].connected:
             self._lost.set()
         return ordered
 
     def slowest_round_trip_s(self, channel: Channel) -> float:
-        return self._channels.slowest_round_trip_s(channel)
+        return self.channels.slowest_round_trip_s(channel)
 
     async def _first_coordinator(self, deadline: float) -> None:
         loop = asyncio.get_running_loop()
@@ -222,28 +211,26 @@ class Session:
                     "reached; check with `dynamo-ray status` that the coordinators are up"
                 )
             await asyncio.sleep(0.005)
-            if not len(self._channels):
+            if not len(self.channels):
                 await self._refresh()
-            self._channels.update()
+            self.channels.update()
 
     async def _fetch_config(self, timeout_s: float) -> None:
-        for channel in self._channels.values():
+        for channel in self.channels.values():
             answer = await call_channel(channel, VIEW, (), timeout_s)
             if answer is not None:
                 self.learn(answer)
                 if hasattr(channel, "follow_settings"):  # a coordinator in this process
                     channel.follow_settings(self.learn)
                 return
-        raise ClusterNotFoundError(
-            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
-        )
+        raise ClusterNotFoundError(NO_ANSWER)
 
     async def _refresh_loop(self) -> None:
         # Start with a short interval, because the first member to answer may not yet know all
         # members of a new cluster.
         backoff = Backoff(MIN_REFRESH_S, REFRESH_S)
         while True:
-            if not all(channel.connected for channel in self._channels.values()):
+            if not all(channel.connected for channel in self.channels.values()):
                 backoff.reset()
             # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
@@ -251,11 +238,11 @@ class Session:
                     await self._lost.wait()
             await asyncio.sleep(LOST_S)
             self._lost.clear()
-            self._channels.update()  # the refresh may wait long for silent coordinators
+            self.channels.update()  # the refresh may wait long for silent coordinators
             if not await self._refresh() and self._is_remote:
                 self._try_nodes()
                 await self._ask_for_view(self._seed_peers.peers)
-            self._channels.update()
+            self.channels.update()
 
     def _try_nodes(self) -> None:
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
@@ -297,8 +284,8 @@ class Session:
 
     async def _refresh(self) -> bool:
         """Fetch the view from a coordinator, or else from a seed. Return whether one answered."""
-        channels, seeds = self._channels.ordered(), self._seed_peers
-        ordered = sorted([*channels, *seeds.peers], key=self._channels.is_unhealthy)
+        channels, seeds = self.channels.ordered(), self._seed_peers
+        ordered = sorted([*channels, *seeds.peers], key=self.channels.is_unhealthy)
         source = await self._ask_for_view(ordered)
         if source in channels:
             seeds.close()
@@ -333,7 +320,7 @@ class Session:
         except (ValueError, TypeError, IndexError):
             return
         self._digest = fields[2] if len(fields) > 2 else self._digest
-        self._channels.follow(self.view)
+        self.channels.follow(self.view)
 
     def _learn_config(self, text: str) -> None:
         parsed = dict(json.loads(text))
@@ -351,15 +338,15 @@ class Session:
 
     def _peer(self, address: Address, name: str = "") -> Peer:
         assert self._credentials is not None
-        on_heard = partial(self._channels.on_heard, name)
+        on_heard = partial(self.channels.on_heard, name)
         hooks = Hooks(partial(self._on_up, name), self._on_down, on_heard)
         return Peer(
-            address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self._options
+            address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self.options
         )
 
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
-        self._channels.on_connected(name, connection.own_host)
+        self.channels.on_connected(name, connection.own_host)
 
     def _on_down(self, reason: str) -> None:
         if reason != CLOSED_HERE:
@@ -367,7 +354,7 @@ class Session:
         self.on_lost()
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        self._channels.deprioritize(channel, is_alive)
+        self.channels.deprioritize(channel, is_alive)
         self._lost.set()
 
     def mark_failed(self, channel: Channel) -> None:

@@ -14,12 +14,11 @@ from weakref import WeakValueDictionary
 
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
 from dynamo_ray.client.exact.waits import SessionWaits
-from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.operations import GetOperations, PutOperations
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import SingleRequests
-from dynamo_ray.client.update_queue import UpdateLock, UpdateQueue
+from dynamo_ray.client.update_queue import UpdateQueue
 
 
 class SharedSession:
@@ -39,17 +38,6 @@ class SharedSession:
         self.exact_locks = UpdateQueue(self.loop)
         self.waits = SessionWaits(session, self.exact_gets)
         self._users = 1
-
-    async def turn(
-        self, locks: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
-    ) -> UpdateLock:
-        """Acquire and return the lock that serializes this process's `update` calls of `key`.
-
-        `locks` holds the per-key locks. The wait counts against `budget`, the update's time limit.
-        """
-        budget.begin(self.traffic.overall_s(timeout_s))
-        with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
-            return await locks.take(key, left_s)
 
     def merge(self, other: SharedSession) -> None:
         self._users += 1
@@ -76,13 +64,6 @@ def share_session(shared: SharedSession) -> SharedSession:
     This is the event loop's existing session with the same cluster, if there is one. Otherwise it
     is the client's own session `shared`, which later clients will then reuse.
     """
-    # If OpenTelemetry is configured, `with_spans` makes the session record operations as spans.
-    from dynamo_ray.client.tracing.spans import with_spans  # avoids a circular import
-
-    return with_spans(_find_or_add(shared))
-
-
-def _find_or_add(shared: SharedSession) -> SharedSession:
     key = _key(shared)
     known = _sessions.get(key)
     if known is None or known.loop is not shared.loop or not known.session.is_connected:

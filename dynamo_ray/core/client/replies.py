@@ -148,7 +148,7 @@ def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool
     return with_columns(reply, tuple(sorted(failures)), columns, **clock)
 
 
-def mark_unknown(reply: Any, rows: Sequence[int]) -> Any:
+def mark_unknown(reply: KeyReply, rows: Sequence[int]) -> KeyReply:
     return _with_failures(reply, rows, code=Code.UNKNOWN)
 
 
@@ -171,7 +171,8 @@ def overloaded_rows(reply: Any) -> list[int]:
     return [failure.index for failure in reply.failures if failure.code == Code.OVERLOADED]
 
 
-def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> Any:
+def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> KeyReply:
     affected = set(rows)
     failures = [f._replace(**how) if f.index in affected else f for f in reply.failures]
-    return replace(reply, failures=tuple(failures))
+    changed: KeyReply = replace(reply, failures=tuple(failures))
+    return changed

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.client.exact.api import Writes
+from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import End, Kind
@@ -154,17 +154,13 @@ class ExactWorker(Worker):
                 return [found[key] for key in keys]
             if first.kind is Kind.GET:
                 return [await exact.get(first.key, timeout_s=self.timeout_s)]
+            writes: dict[Any, ExactWrite] = {
+                one.key: ExactWrite(one.key, one.value, one.kind, one.condition, first.ttl_ms)
+                for one in operations
+            }
             if len(keys) > 1:
-                writes = Writes(
-                    first.kind,
-                    keys,
-                    [one.value for one in operations],
-                    [one.condition for one in operations],
-                    first.ttl_ms,
-                )
-                return await exact._write_many(writes, self.timeout_s)
-            row = first.key, first.value, int(first.kind), first.condition, first.ttl_ms
-            return [await exact._write(row, self.timeout_s, is_repeated=self.repeats > 0)]
+                return await exact._write_all(writes, self.timeout_s)
+            return [await exact._write(writes[first.key], self.timeout_s, self.repeats > 0)]
         except BatchError as error:
             return [error.results.get(key, error.failures.get(key)) for key in keys]
         except DynamoError as error:

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.exact.api import FORGOTTEN_TRIES, UNKNOWN_TRIES, UPDATE_TRIES, AsyncExactKeys
+from dynamo_ray.client.exact.api import UPDATE_TRIES, AsyncExactKeys
+from dynamo_ray.client.exact.writer import FORGOTTEN_TRIES, UNKNOWN_TRIES
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator

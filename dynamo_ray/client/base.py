@@ -1,0 +1,233 @@
+"""The base of AsyncClient: its session and options, and the sending and retrying of single puts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Callable, Coroutine, Hashable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from dynamo_ray.client.arguments import (
+    Key,
+    Row,
+    put_row,
+    value_bytes,
+)
+from dynamo_ray.client.results import Found, Written, left_ms
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.shared_sessions import SharedSession
+from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
+from dynamo_ray.errors import (
+    BadRequestError,
+    ClosedError,
+    OperationTimeoutError,
+    OverloadedError,
+    TooManySiblingsError,
+    UnavailableError,
+)
+from dynamo_ray.process import runtime
+from dynamo_ray.resolvers import Resolver
+
+T = TypeVar("T")
+UPDATE_TRIES = 5
+UPDATE_PAUSE_S = 0.1
+
+
+class BaseClient:
+    """The steps from which AsyncClient and the add-ons build their calls. Values are bytes."""
+
+    def __init__(self, session: Session, resolver: Resolver[Any] | None = None) -> None:
+        super().__init__()
+        self._shared = SharedSession(session)
+        self._in_flight = _InFlight()
+        self._resolver = resolver
+        timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
+        self._get_options = self._put_options = BatchOptions(timeout_s)
+
+    @property
+    def session(self) -> Session:
+        """The session that holds this client's connections."""
+        return self._shared.session
+
+    @property
+    def timeout_s(self) -> float:
+        """The default time-out of operations, in seconds."""
+        return self._shared.traffic.current_s(self._get_options.timeout_s)
+
+    def _options(
+        self,
+        usual: BatchOptions,
+        name: str = "",
+        quorum: int | None = None,
+        strict: bool | None = None,
+        timeout_s: float | None = None,
+    ) -> BatchOptions:
+        self._check_loop()
+        if self._in_flight.closed:
+            raise ClosedError("the client is closed; connect again")
+        if quorum is None and strict is None and timeout_s is None:  # saves a call
+            return usual
+        return usual.overridden(name, quorum, strict, timeout_s)
+
+    def _check_loop(self) -> None:
+        try:
+            is_ours = asyncio.get_running_loop() is self._shared.loop
+        except RuntimeError:
+            is_ours = False
+        if not is_ours:
+            raise BadRequestError(
+                "this client belongs to another event loop; call connect_async in the current loop,"
+                " or call connect for a synchronous client that works in any loop or thread"
+            )
+
+    def _prepare_exact(
+        self, timeout_s: float | None
+    ) -> tuple[SharedSession, _InFlight, BatchOptions]:
+        options = self._options(self._get_options, timeout_s=timeout_s)
+        current_s = self._shared.traffic.current_s(options.timeout_s)
+        return self._shared, self._in_flight, BatchOptions(current_s)
+
+    async def _ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
+        """Send an administrative request, such as status, to a coordinator; return the reply."""
+        timeout_s = self._shared.traffic.current_s(self._options(self._get_options).timeout_s)
+        answer = await self.session.request(kind, fields, timeout_s)
+        return [json.loads(one) if isinstance(one, str) else one for one in answer]
+
+    async def _write(self, row: Row, options: BatchOptions) -> Written:
+        sender = self._shared.single_requests.sender
+        future = None if sender is None else sender.submit(row, options)
+        # Batch puts that keep their expiry separately, because older releases reject any request
+        # that contains such a put.
+        in_flight = self._in_flight
+        client = in_flight if row[-1] <= TTL_MAX_MS else None
+        in_flight.count += 1  # quicker than `with`
+        try:
+            context = await (future or self._shared.puts.add(row, options, client))
+        finally:
+            in_flight.end()
+        return tuple.__new__(Written, (context,))  # skips the constructor's Python code
+
+    async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
+        await self._write(put_row(key, None, context, None), self._options(self._put_options))
+
+    async def _write_back(
+        self,
+        key: Key,
+        changed: Any,
+        found: Found,
+        timeout_s: float | TimeBudget | None = None,
+        ttl_s: float | None = None,
+    ) -> Written:
+        """Do the second half of an `update`: replace the values read (`found`) with `changed`.
+
+        If `changed` is None, the key is deleted. A write that times out is retried with the same
+        put id.
+        """
+        budget = TimeBudget.of(timeout_s)
+        value = None if changed is None else value_bytes(changed)
+        row = put_row(key, value, found.context, None if value is None else ttl_s)
+        if value is not None and ttl_s is None and found.expiry_ms:
+            return await self._write_expiring(row, found, budget)
+        return await self._write_with_retries(row, found, False, budget)
+
+    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
+        """Make a put whose value expires together with that of `found`."""
+        row = (*row[:-1], absolute_ttl(found.expiry_ms))
+        return await self._write_with_retries(row, found, True, budget)
+
+    async def _write_with_retries(
+        self,
+        row: Row,
+        found: Found,
+        keeps_expiry: bool,
+        budget: TimeBudget,
+        sent: asyncio.Future[bytes] | None = None,
+    ) -> Written:
+        """Make the put of an update. `sent` is its first attempt, if that has already begun."""
+        unknown: OperationTimeoutError | None = None
+        for _ in range(UPDATE_TRIES):
+            if budget.is_exhausted and unknown is not None:
+                break
+            try:
+                with budget.step() as left_s:
+                    if sent is not None:
+                        first, sent = sent, None
+                        return Written(await first)
+                    options = self._options(self._put_options, timeout_s=left_s)
+                    return await self._write(row, options.again() if unknown else options)
+            except OperationTimeoutError as error:
+                unknown = error
+            except BadRequestError as error:
+                if unknown is not None or not keeps_expiry:
+                    raise unknown or error from None
+                # Older releases accept only a TTL, not an absolute expiry time.
+                row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
+            except (OverloadedError, UnavailableError, TooManySiblingsError):
+                if unknown is None:
+                    raise
+                # This attempt was not applied, but an earlier one may be (rule known-outcomes).
+                with budget.step():
+                    await asyncio.sleep(UPDATE_PAUSE_S)
+        assert unknown is not None
+        raise unknown
+
+    def _change_terms(self) -> tuple[Hashable, float | None, float]:
+        """Return what a change of a shared value must have in common with others to join them.
+
+        Also return its overall time limit, if any, and how long it may wait for its turn.
+        """
+        traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
+        overall_s = traffic.overall_s(timeout_s)
+        options = id(self._shared.on_trace), reads, self._put_options.request, overall_s is None
+        return options, overall_s, traffic.patience_s(timeout_s)
+
+    async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
+        """Acquire the lock under which this process reads and then writes `key`."""
+        lock = self._new_lock(key)
+        if not lock.try_take():
+            with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
+                await self._in_loop(partial(lock.take, left_s))
+        return lock
+
+    def _new_lock(self, key: bytes) -> UpdateLock:
+        return UpdateLock(self._shared.turns, key)
+
+    async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a step that needs the event loop, even if the call does not (caller_thread.py)."""
+        return await wait()
+
+
+class _InFlight:
+    __slots__ = ("_idle", "closed", "count")
+
+    def __init__(self) -> None:
+        self.closed = False
+        self.count = 0
+        self._idle: asyncio.Event | None = None
+
+    def __enter__(self) -> None:
+        self.count += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        self.count -= 1
+        if self._idle is not None and not self.count:
+            self._idle.set()
+
+    async def drain(self, timeout_s: float) -> None:
+        if self.count:
+            self._idle = asyncio.Event()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._idle.wait()
+
+
+def wall_ms() -> int:
+    return runtime.wall_ms()

@@ -1,0 +1,131 @@
+"""Sends a client's writes to exact keys, and repeats them as core/client/exact.py allows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from dynamo_ray.client.arguments import (
+    Key,
+)
+from dynamo_ray.client.coding import BYTES, Coding
+from dynamo_ray.client.exact.operations import ExactResult, ForgottenError
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.shared_sessions import SharedSession
+from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.messages.exact import LATER_KINDS, End
+from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.errors import (
+    BadRequestError,
+    ConditionFailedError,
+    DynamoError,
+    NotANumberError,
+    OperationTimeoutError,
+    OverloadedError,
+    UnavailableError,
+)
+from dynamo_ray.process import runtime
+
+FORGOTTEN_TRIES = 5  # with a new id, after the owners refused the last one
+UNKNOWN_TRIES, UNKNOWN_PAUSE_S = 5, 0.1  # with the same id, after a time-out
+
+# Takes a time-out; returns the session, the counter of this client's operations, and the options.
+Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
+
+
+class ExactWriter:
+    """The base of AsyncExactKeys, which sends writes whose arguments have been validated."""
+
+    def __init__(self, prepare: Prepare, coding: Coding = BYTES) -> None:
+        self._prepare = prepare
+        self._coding = coding
+
+    async def _write(
+        self, write: ExactWrite, timeout_s: float | None, is_repeated: bool = False
+    ) -> ExactResult:
+        """Write an exact key and return the outcome. With `is_repeated`, retry time-outs."""
+        shared, in_flight, options = self._prepare(timeout_s)
+        # An older release rejects a whole request if it lacks one of the operations. So those of
+        # later releases, and puts that keep their expiry, are batched separately.
+        client: Any = in_flight if write.ttl_ms != KEEP_TTL else None
+        if write.kind in LATER_KINDS:
+            client = in_flight, LATER_KINDS[write.kind]
+        began, tries = runtime.monotonic(), 0
+        result: ExactResult | None = None
+        with in_flight:
+            while result is None:
+                tries += 1
+                with shared.exact_writes.ids(1) as ids:
+                    row = (*write, *ids)
+                    try:
+                        result = await shared.exact_writes.add(row, options, client)
+                    except ForgottenError:
+                        if tries >= FORGOTTEN_TRIES:
+                            raise
+                    except OperationTimeoutError as error:
+                        if not is_repeated or not error.maybe_applied:
+                            raise
+                        result = await self._repeat(row, options, client, error, began)
+        if (refusal := _error_of(result, write, write.key)) is not None:
+            self._coding.decode_error(refusal)
+            raise refusal
+        return result
+
+    async def _repeat(
+        self,
+        row: tuple[Any, ...],
+        options: BatchOptions,
+        client: Any,
+        first_error: OperationTimeoutError,
+        began: float,
+    ) -> ExactResult:
+        """Resend a timed-out write with the same operation id, and return its outcome.
+
+        `began` is the time of the first attempt. If the retries fail too, raises `first_error`.
+        """
+        shared, _, _ = self._prepare(None)
+        limit_s = shared.traffic.overall_s(options.timeout_s)
+        budget = TimeBudget.of(None if limit_s is None else began + limit_s - runtime.monotonic())
+        for _ in range(UNKNOWN_TRIES):
+            if budget.is_exhausted:
+                break
+            with budget.step(options.timeout_s) as left_s:
+                again = options.again()._replace(timeout_s=left_s or options.timeout_s)
+                try:
+                    ended: ExactResult = await shared.exact_writes.add(row, again, client)
+                    return ended
+                except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
+                    # A failed retry says nothing about the first try (rule known-outcomes).
+                    await asyncio.sleep(UNKNOWN_PAUSE_S)
+        raise first_error
+
+    async def _write_all(
+        self, writes: Mapping[Key, ExactWrite], timeout_s: float | None
+    ) -> list[Any]:
+        """Return the result or the error of each write. The mapping has the keys as given."""
+        shared, in_flight, options = self._prepare(timeout_s)
+        results: dict[Key, Any] = {}
+        left = list(writes)
+        with in_flight:
+            for _ in range(FORGOTTEN_TRIES):
+                if not left:
+                    break
+                with shared.exact_writes.ids(len(left)) as ids:
+                    columns = *zip(*[writes[key] for key in left], strict=True), ids
+                    outcomes = await shared.exact_writes.many(columns, options)
+                results.update(zip(left, outcomes, strict=True))
+                left = [key for key in left if isinstance(results[key], ForgottenError)]
+        return [
+            _error_of(one, writes[key], key) or one if isinstance(one, ExactResult) else one
+            for key, one in results.items()
+        ]
+
+
+def _error_of(ended: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
+    if ended.end == End.REFUSED:
+        return ConditionFailedError(ended.version, ended.value, write.condition, key)
+    if ended.end == End.NO_NUMBER:
+        return NotANumberError(ended.version, ended.value, key)
+    return None
