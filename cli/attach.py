@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import dynamo_ray
+from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
+from dynamo_ray.profiles.lookup import missing
+
 from .connect import name_of
 from .exits import CommandError, Exit
 from .options import Target
@@ -12,19 +16,14 @@ if TYPE_CHECKING:
     from dynamo_ray.admin.restore import ClusterInternals
     from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.core.membership.cluster_config import ClusterConfig
-    from dynamo_ray.profiles.files import Profile
 
 
 def attached(target: Target) -> Cluster:
-    from dynamo_ray.profiles.files import load_profile
-
     name = name_of(target)
     return attached_to(name, load_profile(name))
 
 
 def attached_to(name: str, profile: Profile | None) -> Cluster:
-    import dynamo_ray
-
     check_known(name, profile)
     address = connect_ray(profile)
     cluster = dynamo_ray.attach(name, ray_address=address)
@@ -33,16 +32,12 @@ def attached_to(name: str, profile: Profile | None) -> Cluster:
 
 
 def check_known(name: str, profile: Profile | None) -> None:
-    from dynamo_ray.profiles.lookup import missing
-
     if not _ray_address(profile):
         unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
         raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
 
 
 def _ray_address(profile: Profile | None) -> str | None:
-    from dynamo_ray.profiles.files import existing_ray
-
     instance = profile.ray if profile and "token_path" in profile.ray else {}
     known = profile.ray_address if profile else None
     return instance.get("address") or existing_ray() or known
@@ -71,7 +66,6 @@ def check_identity(
 
 def internals_of(name: str) -> ClusterInternals:
     from dynamo_ray.cluster.handle import internals
-    from dynamo_ray.profiles.files import load_profile
 
     profile = load_profile(name)
     address = connect_ray(profile)

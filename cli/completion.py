@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 
 import typer
+
+from dynamo_ray.errors import DynamoError
+
+from .connect import connected
+from .exits import CommandError
+from .options import Target
 
 ANSWER_S = 2.0  # the shell is blocked meanwhile
 
@@ -23,14 +30,7 @@ def completer_for(metavar: str) -> Callable[..., list[str]] | None:
 
 
 def _members(ctx: typer.Context, nodes_only: bool = False) -> list[str]:
-    import asyncio
-
     from dynamo_ray.core.membership.pool import serving
-    from dynamo_ray.errors import DynamoError
-
-    from .connect import connected
-    from .exits import CommandError
-    from .options import Target
 
     def typed(name: str) -> str | None:
         return ctx.params.get(name) or ctx.find_root().params.get(name)

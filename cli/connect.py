@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo_ray.profiles.files import list_profiles, load_profile
+
 from .exits import CommandError, Exit
 from .options import Target
 
@@ -30,7 +32,6 @@ class Connection(NamedTuple):
 
 def connect_args(target: Target) -> ConnectArguments:
     from dynamo_ray.cluster.connecting import ConnectArguments, parse_addresses
-    from dynamo_ray.profiles.files import load_profile
 
     token = target.token or os.environ.get(TOKEN_VARIABLE)
     if target.address:
@@ -64,8 +65,6 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
 
 
 def _token_for(target: Target, addresses: list[str]) -> str:
-    from dynamo_ray.profiles.files import list_profiles, load_profile
-
     for name in [target.cluster] if target.cluster else list_profiles():
         profile = load_profile(name)
         if profile and (target.cluster or {*addresses} & {*profile.addresses}):

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple
+
+from dynamo_ray import errors
 
 
 class Exit(IntEnum):
@@ -43,6 +47,17 @@ class UsageError(CommandError):
         super().__init__(Exit.USAGE, sentence)
 
 
+@contextmanager
+def explaining(interrupted: str, timed_out: str = "") -> Iterator[None]:
+    """Turn Ctrl-C or a timeout in a long change into a CommandError that says what to do next."""
+    try:
+        yield
+    except KeyboardInterrupt as error:
+        raise CommandError(Exit.INTERRUPTED, f"interrupted; {interrupted}") from error
+    except TimeoutError as error:
+        raise CommandError(Exit.DEGRADED, f"{error}{timed_out and '; '}{timed_out}") from error
+
+
 def exit_status_of(error: BaseException) -> ExitStatus | None:
     """Return the exit code and message for an error, or None if it is unexpected (a bug)."""
     if isinstance(error, CommandError):
@@ -60,8 +75,6 @@ def exit_status_of(error: BaseException) -> ExitStatus | None:
 
 
 def _code_of(error: BaseException) -> Exit | None:
-    # Imported here, because a command that succeeds does not need them.
-    from dynamo_ray import errors
     from dynamo_ray.core.settings import SettingsError
 
     if isinstance(error, errors.OperationTimeoutError):

@@ -44,7 +44,7 @@ with silent_interrupt():
     from .keys import delete, exact, get, list_keys, lock, put, where
     from .monitor import logs, metrics, staleness, status, top, ui
     from .nodes import coordinator, node, ring
-    from .options import command, group, remember_target
+    from .registration import command, group, remember_target
     from .render import log, show
     from .repair import backup, directories, repair, verify
 
@@ -70,13 +70,13 @@ def _add_commands(application: typer.Typer) -> None:
     def add_group(panel: str, name: str, help: str, *functions: Any, **renamed: Any) -> Any:
         inner = typer.Typer(cls=Group, no_args_is_help=True, help=help) if help else typer.Typer()
         for word, function in ({one.__name__: one for one in functions} | renamed).items():
-            command(inner, word.replace("_", "-"))(function)
+            command(inner, function, word.replace("_", "-"))
         application.add_typer(inner, name=name, rich_help_panel=panel)
         return inner
 
     def add(panel: str, *functions: Any) -> None:
         for function in functions:
-            command(application, rich_help_panel=panel)(function)
+            command(application, function, rich_help_panel=panel)
 
     add(CLUSTERS, start.start, stop.stop, list_clusters.clusters, delete_cluster.delete_cluster)
     add(CLUSTERS, settings.settings, restart.restart, upgrade.upgrade, redis_port.redis)

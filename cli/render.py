@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self, TextIO
 
+from dynamo_ray.monitor import formatting
+
 from .escaping import escaped, json_text
 from .keys.object_text import object_text
 
@@ -26,6 +28,7 @@ WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node
 MIN_ELAPSED_S = 2.0  # shorter tasks finish before the user could read an estimate
 BAR_CELLS, MIN_CELLS = 30, 10
 
+size, duration = formatting.size, formatting.duration
 owes_json = False  # whether --json was given, and no JSON has been printed yet
 
 
@@ -150,18 +153,6 @@ def _aligned(
         ).rstrip()
         for row in every
     ]
-
-
-def size(count: float) -> str:
-    from dynamo_ray.monitor.formatting import size as formatted
-
-    return formatted(count)
-
-
-def duration(seconds: float) -> str:
-    from dynamo_ray.monitor.formatting import duration as formatted
-
-    return formatted(seconds)
 
 
 def as_text(value: bytes) -> dict[str, str]:

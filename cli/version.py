@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dynamo_ray
+
 from . import render
 from .options import JSON
 
@@ -11,7 +13,6 @@ def version(as_json: bool = JSON) -> None:
     import platform
     from importlib import metadata
 
-    import dynamo_ray
     from dynamo_ray.native import advice, has_poller, why_unused
     from dynamo_ray.native.openssl import has_native_cipher
 

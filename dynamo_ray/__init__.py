@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.connecting import connect, connect_async
     from dynamo_ray.cluster.datasets import read_dataset, write_dataset
     from dynamo_ray.cluster.deleting import delete_cluster
-    from dynamo_ray.cluster.lifecycle import Cluster, attach, start
+    from dynamo_ray.cluster.handle import Cluster
+    from dynamo_ray.cluster.lifecycle import attach, start
     from dynamo_ray.codecs import Codec, CodecLike, codec
     from dynamo_ray.core.settings import SettingsError
     from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
@@ -72,13 +73,7 @@ if TYPE_CHECKING:
     from dynamo_ray.first_seen.datasets import drop_seen
     from dynamo_ray.redis.admin.status import RedisStatus
     from dynamo_ray.redis.admin.urls import redis_url
-    from dynamo_ray.resolvers import (
-        Resolver,
-        Sibling,
-        keep_all,
-        last_write_wins,
-        union_of_sets,
-    )
+    from dynamo_ray.resolvers import Resolver, Sibling, keep_all, last_write_wins, union_of_sets
 
 
 __version__ = release.VERSION

@@ -8,7 +8,7 @@ from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 # (old package, new package): the modules or packages that moved, as "name" or "old:new".
@@ -38,7 +38,8 @@ _MOVES = {
     ("cli", "cli.cluster"): "clusters:list_clusters deleting:delete_cluster"
     " redis_port setting_values settings"
     " shape:start_options upgrade",
-    ("cli", "cli.demo"): "broadcast:demo_page fast_path_share simulate:sim story:demo_steps",
+    ("cli", "cli.demo"): "broadcast:demo_page fast_path_share:demo_steps"
+    " simulate:sim story:demo_steps",
     ("cli", "cli.keys"): "contents:put exact locks:lock object_text prefixes:list_keys"
     " scans:get shared trace",
     ("cli", "cli.monitor"): "logs metrics screen staleness status top ui",
@@ -157,6 +158,11 @@ class Moved(MetaPathFinder, Loader):
     ) -> ModuleSpec | None:
         new = _new_path(name)
         return ModuleSpec(name, self, loader_state=new) if new and find_spec(new) else None
+
+    def get_code(self, name: str) -> CodeType:
+        """Let `python -m` run an old path, as members of earlier releases do."""
+        run = f"import runpy; runpy.run_module({_new_path(name)!r}, run_name='__main__')"
+        return compile(run, name, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None

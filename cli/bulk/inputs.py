@@ -17,20 +17,9 @@ from pathlib import Path
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import DECOMPOSED, is_decomposed
 
-from ..exits import CommandError, UsageError
 from .compression import plain_extension
-from .hive_partitions import columns_above
 from .items import Columns, SizeLimits
-from .text_files import (
-    PARQUET,
-    STANDARD_INPUT,
-    EmptyInputError,
-    InputFile,
-    TextReader,
-    check_encoding,
-    check_text,
-    has_tabs,
-)
+from .text_files import PARQUET, EmptyInputError, TextReader
 
 FORMATS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
 FORMATS |= {"parquet": "parquet"}
@@ -92,80 +81,6 @@ class TextSource(Source):
         ]
         load = f"dynamo-ray load -{''.join(arguments)}{' --exact' * columns.exact}"
         return " | ".join([f"{first} FILE", *more, load])
-
-
-def open_source(
-    path: Path, form: InputFormat | None, columns: Columns, bounds: SizeLimits
-) -> Source:
-    form = form or InputFormat()
-    if form.encoding is not None:
-        check_encoding(form.encoding)
-    if form.name is not None and form.name.lower() not in FORMATS:
-        raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
-    if path == STANDARD_INPUT:
-        return open_file(path, form, columns, bounds)
-    if not path.exists():
-        raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
-    folder = Path(os.path.abspath(path))
-    if not path.is_dir():
-        source, folder = open_file(path, form, columns, bounds), folder.parent
-    elif columns == Columns() and form == InputFormat():
-        return FolderSource(path, bounds)
-    else:
-        from .part_files import PartsSource
-
-        source = PartsSource(path, form, columns, bounds)
-    if columns.value is None and (above := columns_above(folder)):
-        table = folder.parents[len(above) - 1]
-        left_out = f"partition columns in the path are not added ({', '.join(above)})"
-        source.notes[f"{left_out}; to get them, load {table} with --key"] = 0
-    return source
-
-
-def open_file(path: Path, form: InputFormat, columns: Columns, bounds: SizeLimits) -> Source:
-    opened = InputFile(path)
-    try:
-        return _source_of(
-            opened, (form.name or plain_extension(path)).lower(), form, columns, bounds
-        )
-    except CommandError:
-        if path != STANDARD_INPUT:
-            opened.close()
-        raise
-
-
-def _source_of(
-    opened: InputFile, name: str, form: InputFormat, columns: Columns, bounds: SizeLimits
-) -> Source:
-    if not opened.head:
-        raise EmptyInputError(opened.name)
-    kind = FORMATS.get(name) or _detect_format(opened.head)
-    if not kind:
-        check_text(opened)
-        kind = "tsv" if name == "txt" and has_tabs(opened.head) else None  # as Excel saves text
-    if not kind:
-        raise UsageError(
-            f"the format of {opened.name} is unknown; name it with --format: ndjson, json, csv, "
-            "tsv or parquet"
-        )
-    if kind == "parquet":
-        from .parquet_rows import ParquetSource
-
-        return ParquetSource(opened, columns, bounds)
-    text = TextReader(opened, form.encoding, bounds)
-    if kind == "json":
-        from .json_rows import JsonSource
-
-        return JsonSource(text, columns, bounds)
-    from .csv_rows import CsvSource
-
-    return CsvSource(text, columns, bounds, form.delimiter, "\t" if kind == "tsv" else ",")
-
-
-def _detect_format(head: bytes) -> str | None:
-    if head.startswith(PARQUET):
-        return "parquet"
-    return "json" if head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"[") else None
 
 
 class FolderSource(Source):

@@ -13,6 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
+from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
+from dynamo_ray.profiles.files import load_profile
+from dynamo_ray.profiles.lookup import is_kept, missing
+
 from .. import render
 from ..connect import Connection, connected
 from ..exits import CommandError, Exit, exit_status_of
@@ -166,8 +170,9 @@ async def load(
 
 
 def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Source:
-    from .inputs import InputFormat, open_source
+    from .inputs import InputFormat
     from .items import Columns, SizeLimits
+    from .part_files import open_source
 
     limits = connection.client.session.settings.limits
     bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
@@ -197,7 +202,6 @@ class KeyRecorder:
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
     ) -> None:
         # Keys in `contexts` are not recorded, because they add siblings and overwrite nothing.
-        from dynamo_ray.errors import BatchError
 
         new = items.keys() - contexts.keys()
         try:
@@ -285,9 +289,6 @@ def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "")
 
 
 def stopped_meanwhile(name: str) -> str:
-    from dynamo_ray.profiles.files import load_profile
-    from dynamo_ray.profiles.lookup import is_kept, missing
-
     return missing(name) if name and is_kept(name) and load_profile(name) is None else ""
 
 
@@ -314,7 +315,6 @@ class ExactWriter:
     ) -> None:
         """Write the items as exact keys. Raises BatchError if some of them fail."""
         # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
-        from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 
         failures: dict[Any, Any] = {
             key: BadRequestError(

@@ -1,4 +1,4 @@
-"""Reads a folder of part files as one table, for `load`."""
+"""Opens the path that `load` was given, and reads a folder of part files as one table."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
 from ..exits import CommandError, UsageError
 from .csv_rows import CsvSource
+from .formats import open_file
 from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
-from .inputs import InputFormat, Source, open_file, walk
+from .inputs import FORMATS, FolderSource, InputFormat, Source, walk
 from .items import Columns, SizeLimits
-from .text_files import EmptyInputError
+from .text_files import STANDARD_INPUT, EmptyInputError, check_encoding
 
 # Files that writers put beside the parts, and that hold no rows.
 MARKER = re.compile(
@@ -182,3 +183,29 @@ def _missing_parts(manifest: Path, name: PurePosixPath) -> Iterator[Refusal]:
                     yield Refusal(str(name.parent / part), why)
     except (OSError, ValueError, LookupError, TypeError):
         yield Refusal(str(name), "the manifest cannot be read, so parts may be missing")
+
+
+def open_source(
+    path: Path, form: InputFormat | None, columns: Columns, bounds: SizeLimits
+) -> Source:
+    form = form or InputFormat()
+    if form.encoding is not None:
+        check_encoding(form.encoding)
+    if form.name is not None and form.name.lower() not in FORMATS:
+        raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
+    if path == STANDARD_INPUT:
+        return open_file(path, form, columns, bounds)
+    if not path.exists():
+        raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
+    folder = Path(os.path.abspath(path))
+    if not path.is_dir():
+        source, folder = open_file(path, form, columns, bounds), folder.parent
+    elif columns == Columns() and form == InputFormat():
+        return FolderSource(path, bounds)
+    else:
+        source = PartsSource(path, form, columns, bounds)
+    if columns.value is None and (above := columns_above(folder)):
+        table = folder.parents[len(above) - 1]
+        left_out = f"partition columns in the path are not added ({', '.join(above)})"
+        source.notes[f"{left_out}; to get them, load {table} with --key"] = 0
+    return source

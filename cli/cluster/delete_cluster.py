@@ -9,14 +9,14 @@ import typer
 
 from .. import render
 from ..confirm import confirmed
-from ..options import JSON, Change, known_clusters, option
+from ..options import JSON, Change, known_names, option
 from .list_clusters import size_of
 
 
 def delete_cluster(
     name: Annotated[
         str,
-        typer.Argument(metavar="NAME", autocompletion=known_clusters, help="The cluster's name."),
+        typer.Argument(metavar="NAME", autocompletion=known_names, help="The cluster's name."),
     ],
     change: Change,
     data_dir: Path | None = option(

@@ -8,6 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray.errors import BadRequestError, DynamoError
+from dynamo_ray.profiles.files import load_profile
+from dynamo_ray.profiles.locks import is_held, under_way
+from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, mount_missing
+
 from .. import render
 from ..options import JSON
 
@@ -18,9 +23,6 @@ STARTING, STOPPING, UNMOUNTED = "starting", "stopping", "unmounted"
 
 async def clusters(as_json: bool = JSON) -> None:
     """List your running and stopped clusters, with the command to inspect or start each one."""
-    from dynamo_ray.profiles.locks import under_way
-    from dynamo_ray.profiles.lookup import known_clusters
-
     changing = {name: STOPPING if one.is_stop else STARTING for name, one in under_way().items()}
     names = sorted({*known_clusters(), *changing})
     rows = await asyncio.gather(*(_row(name, changing.get(name)) for name in names))
@@ -38,11 +40,6 @@ def _size(count: int | None) -> str:
 
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
-    from dynamo_ray.errors import BadRequestError
-    from dynamo_ray.profiles.files import load_profile
-    from dynamo_ray.profiles.locks import is_held
-    from dynamo_ray.profiles.lookup import data_dir_of, is_kept, mount_missing
-
     profile = None
     with suppress(BadRequestError):  # commands that need the profile report what is wrong with it
         profile = load_profile(name)
@@ -74,18 +71,14 @@ def _next_command(state: str, is_unfinished: bool) -> str:
 
 
 async def _is_reachable(addresses: list[str], token: str) -> bool:
-    from dynamo_ray.cluster.connecting import ConnectArguments, open_async
-    from dynamo_ray.errors import DynamoError
+    from dynamo_ray.cluster.connecting import ConnectArguments, admin_session
 
-    way = ConnectArguments(
-        address=",".join(addresses), token=token, defaults=(("timeout_s", ANSWER_S),)
-    )
-    try:
-        client = await open_async(way, members_only=True)
-    except DynamoError:
-        return False
-    await client.close(0)
-    return True
+    defaults = (("timeout_s", ANSWER_S),)
+    arguments = ConnectArguments(address=",".join(addresses), token=token, defaults=defaults)
+    with suppress(DynamoError):
+        async with admin_session(arguments):
+            return True
+    return False
 
 
 def size_of(folder: Path) -> int:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
-from ..exits import CommandError, Exit
+from ..exits import explaining
 from ..options import JSON, Change, Target, argument
 from .upgrade import WAIT
 
@@ -47,14 +47,9 @@ def confirm_and_restart(
         render.log(f"cluster {name} has these settings already")
     # An interrupted change may have left something to clean up, even if no member restarts.
     if confirmed(change, _describe(name, plan)) if plan.members else not change.dry_run:
-        try:
-            with render.print_logs("dynamo_ray.upgrade"):
-                plan = run(dry_run=False)
-        except KeyboardInterrupt as error:
-            message = "interrupted; the cluster keeps serving; run the same command again to finish"
-            raise CommandError(Exit.INTERRUPTED, message) from error
-        except TimeoutError as error:
-            raise CommandError(Exit.DEGRADED, str(error)) from error
+        advice = "the cluster keeps serving; run the same command again to finish"
+        with explaining(advice), render.print_logs("dynamo_ray.upgrade"):
+            plan = run(dry_run=False)
         if plan.changes:
             render.log(f"all members of {name} have the new settings")
     if as_json:

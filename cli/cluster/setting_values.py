@@ -5,36 +5,13 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..exits import UsageError
-from ..options import option
-from .start_options import StartFlags
-
-if TYPE_CHECKING:
-    from dynamo_ray.cluster.start_arguments import StartArguments
 
 
 def setting_names(incomplete: str) -> list[str]:
     return [f"{name}=" for name in defaults() if name.startswith(incomplete)]
-
-
-@dataclass(frozen=True, slots=True)
-class StartOptions(StartFlags):
-    """The options of `start`, with `--set` for the settings that have no option of their own."""
-
-    values: list[str] | None = option(  # noqa: RUF009 (frozen)
-        "Give any setting, for example limits.value_bytes=8MB. May be repeated.",
-        "--set",
-        metavar="NAME=VALUE",
-        autocompletion=setting_names,
-    )
-
-    def arguments(self) -> StartArguments:
-        arguments = StartFlags.arguments(self)
-        texts = [f"{name}={value}" for name, value in arguments.settings.items()]
-        return replace(arguments, settings=parse_settings([*texts, *(self.values or ())]))
 
 
 def defaults() -> dict[str, Any]:

@@ -11,19 +11,34 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+import dynamo_ray
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.profiles.files import (
+    LOCAL_ADDRESS,
+    Profile,
+    cluster_in,
+    existing_ray,
+    home,
+    load_profile,
+    load_stopped,
+    note_start,
+    remove_profile,
+    save_profile,
+)
+from dynamo_ray.profiles.locks import starting
+from dynamo_ray.profiles.lookup import check_mounted, data_dir_to_start, known_clusters
+
 from .. import render
 from ..attach import attached_to
 from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
-from ..options import JSON, Change, argument, flag, known_clusters
+from ..options import JSON, Change, argument, flag, known_names
 from . import redis_port
-from .setting_values import StartOptions
-from .start_options import SiteOptions, StartFlags
+from .start_options import SiteOptions, StartOptions
 from .stop import release_ray
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.start_arguments import StartArguments
-    from dynamo_ray.profiles.files import Profile
     from dynamo_ray.redis.admin.status import RedisStatus
 
 DEFAULT_NAME = "default"
@@ -34,7 +49,7 @@ def start(
     site: SiteOptions,
     change: Change,
     name: str | None = argument(
-        "The cluster's name.", metavar="NAME", autocompletion=known_clusters, empty=True
+        "The cluster's name.", metavar="NAME", autocompletion=known_names, empty=True
     ),
     exist_ok: bool = flag("Succeed if the cluster is already running."),
     as_json: bool = JSON,
@@ -43,8 +58,6 @@ def start(
 
     If the data directory already exists, the cluster restarts with the same nodes and data.
     """
-    from dynamo_ray.profiles.locks import starting
-
     name = name or _name_to_start(site.data_dir)
     with nullcontext() if change.dry_run else starting(name, name, wait=exist_ok):
         _start(name, flags, site, exist_ok, as_json, change)
@@ -52,8 +65,6 @@ def start(
 
 def _name_to_start(folder: Path | None) -> str:
     from dynamo_ray.cluster.running import profile_of_running
-    from dynamo_ray.profiles.files import cluster_in
-    from dynamo_ray.profiles.lookup import known_clusters
 
     if name_from_env := os.environ.get("DYNAMO_RAY_CLUSTER"):
         return name_from_env
@@ -75,7 +86,7 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(
-    name: str, flags: StartFlags, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
+    name: str, flags: StartOptions, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
     from dynamo_ray.cluster.directory import read_stored
     from dynamo_ray.cluster.preparing import (
@@ -84,8 +95,6 @@ def _start(
         check_not_running,
         check_writable,
     )
-    from dynamo_ray.profiles.files import existing_ray, load_profile, load_stopped
-    from dynamo_ray.profiles.lookup import check_mounted, data_dir_to_start
     from dynamo_ray.redis.admin.port_changes import check_free
 
     old = load_profile(name)
@@ -150,8 +159,6 @@ def _is_up(profile: Profile) -> bool:
 
 def _check_same_place(old: Profile, site: SiteOptions) -> None:
     """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
-    from dynamo_ray.profiles.files import LOCAL_ADDRESS
-
     ray_address = site.ray_address
     if old.ray.get("started_here") and _normalised(ray_address or "") == LOCAL_ADDRESS:
         ray_address = None
@@ -184,20 +191,20 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
         config = arguments.config(name)
     settings, count = config.settings, len(config.members)
     quorums = f"N={settings.n} R={settings.r} W={settings.w}"
-    flags = f"{quorums}, {settings.durability}"
+    about = f"{quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
-        flags += ", encrypted"
+        about += ", encrypted"
     if port := arguments.redis(redis_port_in(folder)):
-        flags += f", Redis port {port}"
+        about += f", Redis port {port}"
     on = Counter(member.machine for member in config.members if member.machine)
     several = max(on.values(), default=1) > 1
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
     where = f" on {', '.join(named)}" if on else ""
     if is_new:
         nodes = f"{count} node{'s' * (count != 1)}"
-        plan = f"cluster {name}: {nodes}, {flags}; new, its data in {folder}{where}"
+        plan = f"cluster {name}: {nodes}, {about}; new, its data in {folder}{where}"
     else:  # the charter has only the first nodes, which may have changed since
-        plan = f"cluster {name}: starts again, from its data in {folder} ({flags})"
+        plan = f"cluster {name}: starts again, from its data in {folder} ({about})"
     if is_new and settings.n == 1:
         plan += (
             "\neach key is on one node only, and this cannot change; for copies start a new "
@@ -208,10 +215,13 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
 
 
 def _start_members(
-    name: str, flags: StartFlags, site: SiteOptions, folder: Path, exist_ok: bool, ray_address: str
+    name: str,
+    flags: StartOptions,
+    site: SiteOptions,
+    folder: Path,
+    exist_ok: bool,
+    ray_address: str,
 ) -> None:
-    import dynamo_ray
-
     arguments = flags.arguments()
     with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
         dynamo_ray.start(
@@ -237,13 +247,6 @@ def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
     from dynamo_ray.actors.ray_cluster import local_ray
-    from dynamo_ray.profiles.files import (
-        Profile,
-        load_profile,
-        note_start,
-        remove_profile,
-        save_profile,
-    )
 
     if old and old.ray.get("started_here"):
         release_ray(name, old.ray)
@@ -256,10 +259,7 @@ def _start_with_ray(
         local_ray.use(instance)
         with _spinner("starting the cluster"):
             begin(instance["address"])
-        profile = load_profile(name)
-        if profile is None:
-            raise _profile_missing(name)
-        save_profile(replace(profile, ray=ray))
+        save_profile(replace(_saved_profile(name), ray=ray))
     except BaseException:
         with signals_ignored():
             local_ray.end(instance)
@@ -275,10 +275,10 @@ def _spinner(what: str) -> Iterator[None]:
         yield
 
 
-def _profile_missing(name: str) -> CommandError:
-    from dynamo_ray.profiles.files import home
-
-    return CommandError(
+def _saved_profile(name: str) -> Profile:
+    if profile := load_profile(name):
+        return profile
+    raise CommandError(
         Exit.FAILED,
         f"cluster {name!r} started, but the file with its addresses and client token is missing "
         f"from {home() / 'clusters'}; check that nothing else deletes files there",
@@ -286,11 +286,7 @@ def _profile_missing(name: str) -> CommandError:
 
 
 def _report_started(name: str, as_json: bool) -> None:
-    from dynamo_ray.profiles.files import home, load_profile
-
-    profile = load_profile(name)
-    if profile is None:
-        raise _profile_missing(name)
+    profile = _saved_profile(name)
     path = home() / "clusters" / f"{name}.json"
     redis = _redis_of(profile)
     if as_json:
@@ -324,7 +320,6 @@ def _set_following(name: str, profile: Profile, replace_after_s: float, change: 
 def _redis_of(profile: Profile) -> RedisStatus:
     from dynamo_ray.cluster.by_address import status
     from dynamo_ray.cluster.directory import redis_port_in
-    from dynamo_ray.errors import DynamoError
     from dynamo_ray.redis.admin.status import RedisStatus
 
     with suppress(DynamoError):  # the cluster has started, even if this fails

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 from ..exits import UsageError
 from ..options import flag, option
+from .setting_values import parse_settings, setting_names
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.start_arguments import StartArguments
 
 
 @dataclass(frozen=True, slots=True)
-class StartFlags:
+class StartOptions:
     PANEL = "Shape"
 
     nodes: int | None = option(
@@ -78,19 +79,23 @@ class StartFlags:
         show_default="off",
     )
 
+    values: list[str] | None = option(  # noqa: RUF009 (frozen)
+        "Give any setting, for example limits.value_bytes=8MB. May be repeated.",
+        "--set",
+        metavar="NAME=VALUE",
+        autocompletion=setting_names,
+    )
+
     def arguments(self) -> StartArguments:
         from dynamo_ray.cluster.start_arguments import StartArguments
 
         names = ("n", "r", "w", "partitions", "durability")
         values = {name: getattr(self, name) for name in names}
-        settings = {name: value for name, value in values.items() if value is not None}
+        texts = [f"{name}={value}" for name, value in values.items() if value is not None]
+        settings = parse_settings([*texts, *(self.values or ())])
         zones = [zone for zone in self.zones.split(",") if zone.strip()]
-        per_machine_text = self.nodes_per_machine or None
-        per_machine = (
-            int(per_machine_text)
-            if per_machine_text and per_machine_text.isdecimal()
-            else per_machine_text
-        )
+        text = self.nodes_per_machine or None
+        per_machine = int(text) if text and text.isdecimal() else text
         return StartArguments(
             settings,
             self.nodes,

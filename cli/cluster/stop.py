@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from dynamo_ray.errors import ClusterNotFoundError, DynamoError
+from dynamo_ray.profiles.files import (
+    Profile,
+    existing_ray,
+    load_profile,
+    load_stopped,
+    remove_profile,
+)
+from dynamo_ray.profiles.locks import is_held, stopping, under_way
+from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, nothing_runs
 
 from .. import render
 from ..attach import attached_to, check_known
@@ -11,16 +22,10 @@ from ..connect import name_of
 from ..exits import CommandError, Exit
 from ..options import JSON, NAME, Change, Target
 
-if TYPE_CHECKING:
-    from dynamo_ray.errors import DynamoError
-    from dynamo_ray.profiles.files import Profile
-
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
     from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
-    from dynamo_ray.profiles.locks import stopping
-    from dynamo_ray.profiles.lookup import nothing_runs
 
     name = name or _name_to_stop(target)
     if name is None:
@@ -50,8 +55,6 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
 
 def _name_to_stop(target: Target) -> str | None:
     from dynamo_ray.cluster.running import unfinished_clusters
-    from dynamo_ray.errors import ClusterNotFoundError
-    from dynamo_ray.profiles.lookup import known_clusters
 
     try:
         return name_of(target)
@@ -63,10 +66,6 @@ def _name_to_stop(target: Target) -> str | None:
 
 
 def _is_stopped(name: str) -> bool:
-    from dynamo_ray.profiles.files import existing_ray
-    from dynamo_ray.profiles.locks import is_held, under_way
-    from dynamo_ray.profiles.lookup import data_dir_of, known_clusters
-
     is_known = name in known_clusters() and name not in under_way()
     return is_known and not existing_ray() and not is_held(data_dir_of(name))
 
@@ -74,7 +73,6 @@ def _is_stopped(name: str) -> bool:
 def _remove_leftovers(name: str) -> None:
     from dynamo_ray.actors.ray_cluster import local_ray
     from dynamo_ray.cluster import running
-    from dynamo_ray.profiles.files import load_profile, load_stopped, remove_profile
 
     left = load_profile(name) or load_stopped(name)
     if left and left.ray.get("started_here"):
@@ -85,8 +83,6 @@ def _remove_leftovers(name: str) -> None:
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
     from dynamo_ray.cluster.running import is_alive, is_ray_mismatch, neighbours
-    from dynamo_ray.errors import DynamoError
-    from dynamo_ray.profiles.files import remove_profile
 
     if not instance or is_alive(instance):
         try:
@@ -113,7 +109,6 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
 
 def _check_gone(profile: Profile | None, error: DynamoError) -> None:
     from dynamo_ray.cluster.running import any_listening
-    from dynamo_ray.errors import ClusterNotFoundError
 
     if not isinstance(error, ClusterNotFoundError) or profile is None:
         raise error
@@ -134,8 +129,6 @@ def release_ray(name: str, instance: dict[str, Any]) -> None:
 
 
 def _data_location(name: str) -> str:
-    from dynamo_ray.profiles.lookup import data_dir_of, is_kept
-
     return f"; its data stays{f' in {data_dir_of(name)}' if is_kept(name) else ''}"
 
 

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
-from ..exits import CommandError, Exit
+from ..exits import explaining
 from ..options import JSON, Change, Target, flag, option
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.upgrading import Upgrade
 
 WAIT_S = 600.0
-ROLLBACK_ADVICE = "to roll back, see docs/upgrading.md"
+ROLLBACK_ADVICE = "the other members keep serving; to roll back, see docs/upgrading.md"
 # Two development builds can have the same version number and feature level.
 REBUILT_ADVICE = "; to restart them with another build of this version, add --all"
 OFF = "off"
@@ -73,16 +73,10 @@ def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -
     from dynamo_ray.cluster import upgrading
 
     again = f"run `dynamo-ray upgrade{_option(encrypt)}` again to continue"
-    try:
-        with render.print_logs("dynamo_ray.upgrade"):
-            upgrading.execute(name, wait, everybody, encrypt)
-    except KeyboardInterrupt as error:
-        both = "old and new releases" if encrypt is None else "TLS and non-TLS members"
-        message = f"interrupted; the cluster keeps serving with a mix of {both}; {again}"
-        raise CommandError(Exit.INTERRUPTED, message) from error
-    except TimeoutError as error:
-        message = f"{error}; the other members keep serving; {ROLLBACK_ADVICE}"
-        raise CommandError(Exit.DEGRADED, message) from error
+    both = "old and new releases" if encrypt is None else "TLS and non-TLS members"
+    advice = f"the cluster keeps serving with a mix of {both}; {again}"
+    with explaining(advice, ROLLBACK_ADVICE), render.print_logs("dynamo_ray.upgrade"):
+        upgrading.execute(name, wait, everybody, encrypt)
 
 
 def _show(plan: Upgrade) -> None:

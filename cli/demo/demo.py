@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -15,14 +16,14 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dynamo_ray.profiles.files import Profile, load_profile
+
 from .. import render
 from ..exits import CommandError, Exit, UsageError
 from ..interrupts import signals_ignored, signals_interrupt
 from ..options import JSON, flag, option
 
 if TYPE_CHECKING:
-    from dynamo_ray.profiles.files import Profile
-
     from .demo_steps import Measurements, Narrator
 
 NAME = "demo"
@@ -64,8 +65,6 @@ def demo(
 
 
 def _run_demo(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measurements:
-    import asyncio
-
     from . import demo_steps
     from .demo_page import demo_page
 
@@ -129,8 +128,6 @@ def _cluster_in(folder: Path) -> Iterator[Profile]:
     `start` runs as a subprocess in a separate session, so that Ctrl-C cannot interrupt it halfway.
     This also keeps Ray and its output out of this process.
     """
-    from dynamo_ray.profiles.files import load_profile
-
     starting = subprocess.Popen(
         [sys.executable, "-c", _start_command(), str(folder / "data"), *SHAPE],
         stdin=subprocess.DEVNULL,
@@ -166,7 +163,6 @@ def _start_command() -> str:
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
     from dynamo_ray.actors.ray_cluster import local_ray
-    from dynamo_ray.profiles.files import load_profile
 
     try:
         starting.wait(START_S)

@@ -8,6 +8,9 @@ import time
 from contextlib import AsyncExitStack, contextmanager
 from typing import TYPE_CHECKING
 
+from dynamo_ray.cluster.connecting import ConnectArguments, open_with_token
+from dynamo_ray.profiles.files import load_profile
+
 from ..monitor.ui import start_server
 
 if TYPE_CHECKING:
@@ -55,9 +58,6 @@ class DemoPage:
             self.is_ready.set()
 
     async def _open(self) -> tuple[Session, str]:
-        from dynamo_ray.cluster.connecting import ConnectArguments, open_with_token
-        from dynamo_ray.profiles.files import load_profile
-
         while (profile := load_profile(self._name)) is None:
             if self._service is not None:
                 self._service.poller.problem = "its nodes are being started"

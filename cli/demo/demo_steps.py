@@ -13,24 +13,26 @@ import random
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from dynamo_ray.admin.status import NodeStatus, Status, status
+from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import Refusal
+from dynamo_ray.cluster.by_address import arguments_for
+from dynamo_ray.cluster.connecting import admin_session, connect_async, credentials_of
+from dynamo_ray.crdt.async_types import AsyncSharedSet
+from dynamo_ray.errors import BatchError, DynamoError, UnavailableError
+from dynamo_ray.monitor.collecting import Collector
+from dynamo_ray.resolvers import union_of_sets
 
 from .. import render
 from ..bulk.inputs import FolderSource
 from ..bulk.items import SizeLimits
 from ..keys.where import WHERE
-from .fast_path_share import put_counts
-
-if TYPE_CHECKING:
-    from dynamo_ray.admin.status import NodeStatus, Status
-    from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.crdt.async_types import AsyncSharedSet
 
 SKIPPED = frozenset({"site-packages", "dist-packages"})
 SKIPS_SHOWN = 5
@@ -179,8 +181,6 @@ class DemoScript:
 
     async def _results(self, call: Awaitable[Any], keys: int) -> Any:
         """Await one of the writer's batch calls, measure it, and return its successful results."""
-        from dynamo_ray.errors import BatchError
-
         self.measures.requests += keys
         started = time.monotonic()
         try:
@@ -236,8 +236,6 @@ class DemoScript:
         )
 
     async def _read_cart(self, client: AsyncClient) -> None:
-        from dynamo_ray.errors import UnavailableError
-
         cart = self._cart(client, r=client.session.settings.n, strict=True)
         # A coordinator may still suspect the restarted node, and this read must include it.
         for _ in range(round(TIMEOUT_S / POLL_S)):
@@ -259,8 +257,6 @@ class DemoScript:
     @contextmanager
     def _counted(self) -> Iterator[None]:
         """Count the block's call on the cart as a request, and record it if it fails."""
-        from dynamo_ray.errors import DynamoError
-
         self.measures.requests += 1
         try:
             yield
@@ -305,14 +301,8 @@ class DemoScript:
 
     async def _status(self) -> Status:
         """Return the cluster's status. Reconnects, because a restarted node has a new address."""
-        from dynamo_ray.admin.status import status
-        from dynamo_ray.cluster.connecting import credentials_of
-
-        client = await self._connect()
-        try:
-            return await status(client.session, credentials_of(self._token))
-        finally:
-            await client.close(0)
+        async with admin_session(arguments_for(self._addresses, self._token)) as access:
+            return await status(*access)
 
     async def _recover(self, watcher: asyncio.Task[None]) -> None:
         await asyncio.wait({watcher}, timeout=MAX_RECOVERY_S)
@@ -337,8 +327,6 @@ class DemoScript:
         )
 
     async def _compare_some(self, client: AsyncClient, keys: list[bytes]) -> None:
-        from dynamo_ray.errors import BatchError
-
         self.measures.requests += len(keys)
         try:
             found: Any = await client.get_many(keys)
@@ -351,8 +339,6 @@ class DemoScript:
                 self.measures.lost += 1
 
     async def _resolve_conflict(self, client: AsyncClient) -> None:
-        from dynamo_ray.resolvers import union_of_sets
-
         other = await self._connect()
         try:
             await client.put(WISHES, _as_list("book"), (await client.get(WISHES)).context)
@@ -373,10 +359,19 @@ class DemoScript:
         self._narrator.step(f"a resolver merged them: {merged.decode()}")
 
     async def _connect(self) -> AsyncClient:
-        from dynamo_ray.cluster.connecting import connect_async
-
         return await connect_async(address=self._addresses, token=self._token, timeout_s=TIMEOUT_S)
 
 
 def _as_list(*items: str) -> bytes:
     return json.dumps(list(items)).encode()
+
+
+async def put_counts(client: AsyncClient, token: str) -> tuple[int, int]:
+    """Return how many puts the fast path has answered, and how many were answered in all."""
+    with closing(Collector(client.session, credentials_of(token))) as collector:
+        members = (await collector.poll(TIMEOUT_S)).metrics.values()
+
+    def puts(family: str) -> int:
+        return sum(row[-1] for one in members for row in one.get(family, ()) if row[0] == "put")
+
+    return puts("dynamo_fast_path_operations_total"), puts("dynamo_operations_total")

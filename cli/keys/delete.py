@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from dynamo_ray.errors import BatchError, DynamoError
 
 from .. import render
 from ..confirm import confirmed
@@ -29,9 +31,6 @@ from . import shared
 from .list_keys import key_space, keys_text, no_keys_text
 from .put import CONTEXT, condition, context_bytes, written_as_json
 from .trace import Output, tracing
-
-if TYPE_CHECKING:
-    from dynamo_ray.errors import DynamoError
 
 BATCH_KEYS = 1000
 SHOWN = 2
@@ -168,8 +167,6 @@ def _sample(found: Sequence[bytes]) -> str:
 async def _delete(
     space: Any, found: Sequence[bytes], options: dict[str, Any]
 ) -> dict[bytes, DynamoError]:
-    from dynamo_ray.errors import BatchError
-
     failures: dict[bytes, DynamoError] = {}
     with render.Progress("deleting", len(found)) as progress:
         for at in range(0, len(found), BATCH_KEYS):

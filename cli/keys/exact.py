@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
+
 from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
@@ -59,8 +61,6 @@ async def has_value(
     client: AsyncClient, key: str, exact: bool, timeout_s: float | None
 ) -> bool | None:
     """Return whether the exact or ordinary key has a value, or None if the read fails."""
-    from dynamo_ray.errors import DynamoError
-
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
         timeout_s = min(timeout_s or PROBE_S, PROBE_S)
@@ -161,8 +161,6 @@ async def wait(
     The version is 0 if the key was deleted or has expired. If the key does not change within
     --timeout, the exit code is 10.
     """
-    from dynamo_ray.errors import OperationTimeoutError
-
     async with connected(target) as (client, _):
         try:
             found = await client.exact.wait(key_bytes(key), after=after, timeout_s=timeout)
@@ -181,8 +179,6 @@ def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
 
     Prints only if `as_json` is true. The ConditionFailedError is always re-raised.
     """
-    from dynamo_ray.errors import ConditionFailedError
-
     try:
         yield
     except ConditionFailedError as error:

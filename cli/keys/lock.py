@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dynamo_ray.errors import LockBusyError, LockLostError
+
 from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
@@ -54,7 +56,6 @@ async def lock(
     code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
     from dynamo_ray.core.client.lock import Terms
-    from dynamo_ray.errors import LockBusyError, LockLostError
 
     if shutil.which(words[0]) is None:
         raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
@@ -86,8 +87,6 @@ async def lock(
 
 async def _why_lost(held: AsyncLock) -> str:
     """Wait until the lock is lost, and return the reason."""
-    from dynamo_ray.errors import LockLostError
-
     try:
         while True:
             await held.wait_lost()

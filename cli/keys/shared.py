@@ -7,6 +7,8 @@ import json
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo_ray.errors import DynamoError, WrongTypeError
+
 from .. import render
 from ..escaping import json_text
 from ..exits import CommandError, Exit
@@ -71,7 +73,6 @@ def problem_of(siblings: list[Shown]) -> str:
 
 def _shown(sibling: Sibling) -> Shown:
     from dynamo_ray.crdt.payloads import shared_contents
-    from dynamo_ray.errors import WrongTypeError
 
     try:
         contents = shared_contents(sibling.value)
@@ -115,7 +116,6 @@ async def check_plain_write(
     not depend on a read quorum.
     """
     from dynamo_ray.crdt.logic.header import is_shared
-    from dynamo_ray.errors import DynamoError
 
     if value is not None and is_shared(value):  # a copy of another shared value
         return None

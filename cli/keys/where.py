@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
+from dynamo_ray.errors import KeyTooLargeError
+
 from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit
@@ -23,8 +25,6 @@ async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = J
     With --exact, shows the version that each owner has accepted. Exits with code 9 if any owner
     cannot vote on the exact key, because it is unreachable or is still recovering its data.
     """
-    from dynamo_ray.errors import KeyTooLargeError
-
     async with connected(target) as connection:
         limit = connection.client.session.config.settings.limits.key_bytes
         if not 1 <= len(key_bytes(key)) <= limit:

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dynamo_ray.profiles.files import load_profile
+
 from .. import render
-from ..attach import connect_ray
+from ..attach import check_known, connect_ray
 from ..connect import name_of
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, Target
@@ -55,16 +57,12 @@ def logs(
 
 def _collect(name: str, member: str) -> Logs:
     from dynamo_ray.cluster.logs import local_logs, logs_through_ray
-    from dynamo_ray.profiles.files import load_profile
-    from dynamo_ray.profiles.lookup import missing
 
     profile = load_profile(name)
     if profile and profile.ray.get("started_here"):
         return local_logs(name, member, profile.ray["temp_dir"])
-    if address := connect_ray(profile):
-        return logs_through_ray(name, member, address)
-    unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
-    raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
+    check_known(name, profile)
+    return logs_through_ray(name, member, connect_ray(profile) or "")
 
 
 def _show(member: str, found: Logs) -> None:

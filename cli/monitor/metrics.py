@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib import resources
 from typing import TYPE_CHECKING
+
+from dynamo_ray.errors import ClusterNotFoundError
 
 from .. import render
 from ..connect import connect_args, connected
@@ -91,11 +94,8 @@ async def _print(target: Target) -> None:
     from dynamo_ray.monitor.exposition import render_metrics
 
     async with connected(target, members_only=True) as connection:
-        collector = Collector(connection.client.session, connection.credentials)
-        try:
+        with closing(Collector(connection.client.session, connection.credentials)) as collector:
             print(escaped(render_metrics(await collector.poll(TIMEOUT_S))), end="")
-        finally:
-            collector.close()
 
 
 async def watch_token(target: Target) -> str:
@@ -111,9 +111,6 @@ async def watch_token(target: Target) -> str:
 
 
 async def _serve(target: Target, host: str, port: int) -> None:
-    import asyncio
-
-    from dynamo_ray.errors import ClusterNotFoundError
     from dynamo_ray.monitor.site import serve_site
 
     with suppress(ClusterNotFoundError):

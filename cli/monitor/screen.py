@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from textwrap import wrap
 from typing import TYPE_CHECKING, NamedTuple
+
+from rich.text import Text
 
 from dynamo_ray.monitor.formatting import duration, pluralize, size
 
 from ..escaping import escaped
 
 if TYPE_CHECKING:
-    from rich.text import Text
-
     from dynamo_ray.monitor.history import Run
     from dynamo_ray.monitor.summary import MemberRow, Summary
 
@@ -135,8 +136,6 @@ def render_screen(
     height: float = math.inf,
     ascii_only: bool = False,
 ) -> list[Text]:
-    from rich.text import Text
-
     name_width = max(8, *(len(row.name) for row in summary.members))
     cells, used = [], name_width + 2 + 10
     for place, cell in enumerate(TABLE_COLUMNS):
@@ -175,8 +174,6 @@ def render_screen(
 
 
 def _head(summary: Summary, width: int) -> Iterator[list[StyledText]]:
-    from textwrap import wrap
-
     settings = summary.settings
     shape = "N={n} R={r} W={w}   {partitions} partitions".format_map(settings)
     shape += "   encrypted" * bool(settings["encrypted"])

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
+
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.profiles.files import load_profile
 
 from .. import render
 from ..cluster import redis_port
@@ -37,8 +41,6 @@ async def status(
 
     Exits with code 9 if any node is not up, or still holds hints (writes kept for another node).
     """
-    import asyncio
-
     while True:
         # Reconnect each time, because an old view would show a restarted node as down.
         async with connected(target, members_only=True) as connection:
@@ -77,11 +79,6 @@ async def _fetch_status(connection: Connection) -> tuple[Status, dict[int, int]]
 
 async def _lost_head(known: Status) -> str:
     """Return the address of Ray's head node if connecting to it fails, else an empty string."""
-    import asyncio
-
-    from dynamo_ray.errors import BadRequestError
-    from dynamo_ray.profiles.files import load_profile
-
     try:
         profile = load_profile(known.name)
     except BadRequestError:

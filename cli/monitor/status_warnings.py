@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dynamo_ray.profiles.restarts import problem_of
+
 from .. import render
 
 if TYPE_CHECKING:
@@ -105,8 +107,6 @@ def names_by_encryption(known: Status) -> dict[bool, list[str]]:
 
 
 def why_down(known: Status, node: NodeStatus) -> str:
-    from dynamo_ray.profiles.restarts import problem_of
-
     if node.state != "down":
         return ""
     return str(node.tls.get("problem", "")) or problem_of(known.name, node.name)

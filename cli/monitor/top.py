@@ -10,7 +10,7 @@ import sys
 import termios
 import tty
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from ..connect import connected
@@ -37,14 +37,11 @@ async def top(target: Target) -> None:
 
     history = History()
     async with connected(target, members_only=True) as connection:
-        collector = Collector(connection.client.session, connection.credentials)
-        try:
+        with closing(Collector(connection.client.session, connection.credentials)) as collector:
             if sys.stdout.isatty():
                 await _watch(collector, history)
             else:
                 await _print_once(collector, history)
-        finally:
-            collector.close()
 
 
 async def _print_once(collector: Collector, history: History) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import sys
@@ -9,6 +10,8 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 import typer
+
+from dynamo_ray.errors import BadRequestError
 
 from .. import render
 from ..connect import connected
@@ -35,8 +38,6 @@ async def ui(
     opens: bool = flag("Open the page in your browser.", "--open"),
 ) -> None:
     """Serve a live, read-only monitoring page for the cluster, and print its URL."""
-    import asyncio
-
     place = parse_listen(listen) if listen is not None else None
     token = await watch_token(target)  # the printed link contains it
     async with connected(target, members_only=True) as connection:
@@ -70,7 +71,6 @@ async def start_server(
 
     It listens on `address` (host, port), by default on a free port of localhost.
     """
-    from dynamo_ray.errors import BadRequestError
     from dynamo_ray.monitor.site import serve_site
 
     if address is not None:

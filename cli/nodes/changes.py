@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from .. import render
 from ..connect import connected
-from ..exits import CommandError, Exit
+from ..exits import explaining
 from ..options import Target, flag, option
 
 if TYPE_CHECKING:
@@ -52,15 +52,10 @@ def progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
     """
     from dynamo_ray.cluster.node_plans import LESS_SPREAD
 
-    try:
+    with explaining(f"the transfers continue in the background; {advice}", advice):
         with TransferBar("moving", 1.0) as bar, warnings.catch_warnings():
             warnings.filterwarnings("ignore", LESS_SPREAD)  # the plan has shown it
             yield lambda transfers: bar.moved(transfers.left, transfers.bytes)
-    except KeyboardInterrupt as error:
-        message = f"interrupted; the transfers continue in the background; {advice}"
-        raise CommandError(Exit.INTERRUPTED, message) from error
-    except TimeoutError as error:
-        raise CommandError(Exit.DEGRADED, f"{error}; {advice}") from error
 
 
 def report(

@@ -128,12 +128,7 @@ def replace(
     report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
 
 
-async def kill(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for example n1.")],
-    target: Target,
-    change: Change,
-    as_json: bool = JSON,
-) -> None:
+async def kill(node: Node, target: Target, change: Change, as_json: bool = JSON) -> None:
     """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
     from dynamo_ray.cluster import running
 

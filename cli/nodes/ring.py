@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace as changed
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.profiles.files import check_name
 
 from .. import render
 from ..attach import attached
@@ -133,7 +137,6 @@ def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str
 def _parse_new_member(text: str, placed: Ring) -> Member:
     from dynamo_ray.cluster.node_plans import check_zone
     from dynamo_ray.core.membership.ring import Member
-    from dynamo_ray.profiles.files import check_name
 
     name, _, rest = text.partition(":")
     zone, _, weight = rest.partition(":")
@@ -149,10 +152,6 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
 
 
 def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
-    from dataclasses import replace as changed
-
-    from dynamo_ray.profiles.files import check_name
-
     old, _, new = text.partition(":")
     known = {member.name: member for member in placed.members}
     if not new or old not in known:
@@ -162,8 +161,6 @@ def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
 
 
 def _placeholder_id(name: str) -> bytes:
-    from hashlib import blake2b
-
     return blake2b(name.encode(), digest_size=8).digest()
 
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+import dynamo_ray
+
 from .. import render
 from ..attach import internals_of
 from ..confirm import UNCHANGED, confirmed
@@ -18,7 +20,7 @@ from ..options import EMPTY, JSON, NAME, Change, Target, flag, key_bytes, option
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
-    from dynamo_ray.admin.restore import RestoreResult
+    from dynamo_ray.admin.restore_report import RestoreResult
 
 OVERWRITING = (
     "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
@@ -63,7 +65,6 @@ async def create(
     nodes do not respond, all copies of a write could be on those nodes, so the command fails with
     exit code 4. It also fails if some exact keys cannot be read from a majority of their owners.
     """
-    import dynamo_ray
     from dynamo_ray.admin.backup import backup_in
     from dynamo_ray.admin.backup import create as write_backup
 

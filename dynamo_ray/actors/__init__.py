@@ -1,1 +1,20 @@
-"""Storage nodes and coordinators as Ray actors. This is the only package that imports ray."""
+"""Storage nodes and coordinators as Ray actors. This is the only package that imports ray.
+
+Ray is slow to import, and reads its environment variables only then. So code that must load without
+it writes `actors.fleet`, which imports that module at its first use.
+"""
+
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from dynamo_ray.actors import fleet, placement, pool, rolling_restart
+
+__all__ = ["fleet", "placement", "pool", "rolling_restart"]
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module(f"{__name__}.{name}")

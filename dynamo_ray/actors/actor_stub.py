@@ -22,9 +22,10 @@ PAUSE_S = 10.0
 # Ray keeps the pickled wrappers across upgrades, so the classes in the module below must keep
 # their names and constructor arguments.
 MEMBERS = "dynamo_ray.actors.members"
+COMMON_METHODS = ("describe", "introduce", "learn", "handle", "reading", "pid", "stop")
 
 
-class Lasting:  # installed.py of every release recognises such actors by this class name
+class Lasting:  # the upgrade of every release recognises such actors by this class name
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
@@ -62,10 +63,10 @@ def _forwarder(name: str) -> Callable[..., Any]:
     return call
 
 
-def restartable(member: type) -> type:
-    """Wrap the actor class `member` so that its constructor never raises; return the wrapper."""
-    methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
-    return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
+def restartable(name: str, *own_methods: str) -> type:
+    """Return a wrapper of the actor class `name`, with a constructor that never raises."""
+    methods = {one: _forwarder(one) for one in (*COMMON_METHODS, *own_methods)}
+    return type(name, (Lasting,), {**methods, "__module__": __name__})
 
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

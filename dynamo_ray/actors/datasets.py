@@ -10,7 +10,8 @@ import pyarrow as pa
 import ray
 
 from dynamo_ray.actors.ray_cluster.attaching import attach_ray
-from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure, wanted_address
+from dynamo_ray.actors.ray_cluster.process_state import wanted_address
+from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
 
 try:

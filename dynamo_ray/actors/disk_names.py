@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dynamo_ray.core.membership.machines import Disk
 from dynamo_ray.errors import DataDirectoryError
-from dynamo_ray.profiles.files import write_private
+from dynamo_ray.profiles.files import sync_folder, write_private
 from dynamo_ray.server.host import cores
 from dynamo_ray.storage.identity import PATH as IDENTITY
 
@@ -36,7 +36,8 @@ def inspect(folder: Path, give_name: str = "") -> Disk:
     """Describe the disk that has `folder`. If it has no name, first name it `give_name`."""
     try:
         if give_name and not name_in(folder):
-            _give_name(folder, give_name)
+            write_private(folder / NAME_FILE, f"{give_name}\n", overwrite=False)
+            sync_folder(folder)  # the name must not be lost while the data survives
         name = name_in(folder)
         if name and not re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", name):
             return Disk(problem=f"{folder / NAME_FILE} holds no valid name; restore that file")
@@ -66,15 +67,6 @@ def delete_name(folder: Path) -> None:
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
             folder.rmdir()
-
-
-def _give_name(folder: Path, name: str) -> None:
-    write_private(folder / NAME_FILE, f"{name}\n", overwrite=False)
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)  # the name must not be lost while the data survives
-    finally:
-        os.close(descriptor)
 
 
 def check(folder: Path, machine: str) -> None:

@@ -22,7 +22,6 @@ import ray
 
 from dynamo_ray.actors import briefing, placement, pool_setting
 from dynamo_ray.actors.actor_stub import restartable
-from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
 from dynamo_ray.actors.ray_cluster import attaching, log_filter
 from dynamo_ray.actors.ray_cluster.job_environment import create_actor
 from dynamo_ray.actors.release_check import installed
@@ -43,6 +42,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
+NAMESPACE = "dynamo_ray"
 NODE, COORDINATOR = "node", "coordinator"
 STARTING_STATES = ("starting", "recovering")
 READ_ONLY = "read-only"  # a node on a full disk, which still serves its data
@@ -55,7 +55,10 @@ POLL_S = 2.0
 GONE_S, GONE_POLL_S = 30.0, 0.05
 _log = logging.getLogger("dynamo_ray.start")
 _advised: set[str] = set()
-_CLASSES = {NODE: restartable(NodeActor), COORDINATOR: restartable(CoordinatorActor)}
+CLASSES = {
+    NODE: restartable("NodeActor", "weigh", "snapshot"),
+    COORDINATOR: restartable("CoordinatorActor", "leave"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +177,7 @@ def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any
         **where,
     }
     try:
-        return create_actor(_CLASSES[role], options, args)
+        return create_actor(CLASSES[role], options, args)
     except ValueError as error:
         if "already" not in str(error):
             raise

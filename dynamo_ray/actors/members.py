@@ -15,18 +15,22 @@ import sys
 import threading
 import time
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import disk_names, member_logs
+from dynamo_ray.actors import disk_names, fleet, member_logs
+from dynamo_ray.actors.following import FollowingLoop
+from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.rejoining import introduce_members
+from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.machines import Machine
@@ -34,9 +38,10 @@ from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
+from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.allocator import keep_large_buffers
-from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
+from dynamo_ray.server.coordinator.server import open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
@@ -46,7 +51,6 @@ from dynamo_ray.wire import encryption
 from dynamo_ray.wire.keys import CLIENT, PEER
 
 Founding = dict[str, Any]
-NAMESPACE = "dynamo_ray"
 ANSWER_S = 5.0
 VIEWS = 16  # how many nodes a restarted coordinator asks; gossip supplies the rest
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
@@ -59,18 +63,12 @@ def current_view(cluster: str) -> View:
 
     A restarted coordinator needs this, because the view in its constructor arguments may be stale.
     """
-    view = View()
-    with suppress(ray.exceptions.RayError, ValueError, KeyError):  # fall back to the old view
-        names = [
-            one["name"]
-            for one in ray.util.list_named_actors(all_namespaces=True)
-            if one["namespace"] == NAMESPACE and one["name"].startswith(f"{cluster}/node/")
-        ]
+    with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
+        names = fleet.member_names(cluster, fleet.NODE)
         asked = random.sample(names, min(len(names), VIEWS))
-        calls = {one: ray.get_actor(one, namespace=NAMESPACE).introduce.remote() for one in asked}
-        for answer in replies(calls, ANSWER_S).values():
-            view = merge_views(view, view_from(answer["view"]))
-    return view
+        calls = {one: fleet.find(cluster, fleet.NODE, one).introduce.remote() for one in asked}
+        return fleet.merged(View(), replies(calls, ANSWER_S).values())
+    return View()  # the caller keeps its old view
 
 
 def _was_restarted() -> bool:
@@ -80,32 +78,8 @@ def _was_restarted() -> bool:
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
-def _monitor_machines(cluster: str, coordinator: str, server: CoordinatorServer) -> None:
-    from dynamo_ray.actors.relocation import monitor_machines  # avoids an import cycle
-
-    monitor_machines(cluster, coordinator, lambda: server.view)
-
-
-def _follow_machines(
-    coordinator: str, server: CoordinatorServer, stopping: threading.Event
-) -> None:
-    from dynamo_ray.actors.following import FollowingLoop  # avoids an import cycle
-
-    loop = FollowingLoop(coordinator, server, stopping)
-    server.extra_status = loop.status
-    loop.run()
-
-
-def _monitor_homes(cluster: str, coordinator: str, stopping: threading.Event) -> None:
-    from dynamo_ray.actors.homing import monitor_homes  # avoids an import cycle
-
-    monitor_homes(cluster, coordinator, stopping)
-
-
-def _rejoin(cluster: str, node: str) -> None:
-    from dynamo_ray.actors.rejoining import introduce_members  # avoids an import cycle
-
-    introduce_members(cluster, node)
+def _in_background(loop: Callable[..., None], *args: Any) -> None:
+    threading.Thread(target=loop, args=args, daemon=True).start()
 
 
 def old_port(view: View, coordinator: str, host: str) -> int:
@@ -296,9 +270,7 @@ class NodeActor(MemberActor):
             self.recovering,
         )
         if not server.had_peers and _actor_id() and _was_restarted():
-            threading.Thread(
-                target=_rejoin, args=(self.config.name, self.name), daemon=True
-            ).start()
+            _in_background(introduce_members, self.config.name, self.name)
         durability = Durability[self.config.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.earlier_incarnation.hex()
@@ -344,12 +316,12 @@ class CoordinatorActor(MemberActor):
         if self._has_machine_label and not self._is_monitoring:
             self._is_monitoring = True
             names = self.config.name, self.name
-            threading.Thread(target=_monitor_machines, args=(*names, server), daemon=True).start()
+            _in_background(monitor_machines, *names, lambda: server.view)
             if machine or self.founding.get("spread_dir"):
-                monitor_homes = partial(_monitor_homes, *names, self._stopping)
-                threading.Thread(target=monitor_homes, daemon=True).start()
-                follow = partial(_follow_machines, self.name, server, self._stopping)
-                threading.Thread(target=follow, daemon=True).start()
+                _in_background(monitor_homes, *names, self._stopping)
+                following = FollowingLoop(self.name, server, self._stopping)
+                server.extra_status = following.status
+                _in_background(following.run)
         if _actor_id():
             # `hosted` is looked up late, because it may not be assigned yet.
             arguments = self.config.cluster_id, lambda *call: self.hosted.call(*call)

@@ -24,7 +24,8 @@ _PATHS = "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
 _LEVELS = "dynamo_ray.core.membership.levels"
 # Import everything that a member loads, to notice a half-finished installation.
 _IMPORT_CODE = (
-    " import dynamo_ray, dynamo_ray.actors.members, dynamo_ray.server.node;"
+    " import dynamo_ray, dynamo_ray.actors.members;"
+    " from dynamo_ray.server.node import open_node;"  # a module once, now a lazy package
     f" print(dynamo_ray.__version__, int(getattr(sys.modules.get({_LEVELS!r}), 'LATEST', 0)))"
 )
 _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()"

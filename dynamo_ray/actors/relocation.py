@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection
-from pathlib import Path
 
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
@@ -59,7 +58,7 @@ def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
     if not moving or unaffected[:1] != [me]:
         return
     place, described = fleet.survey(cluster)
-    folders = {Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one}
+    folders = fleet.data_dirs(described)
     if not folders:  # check before any actor is killed, because it could not be recreated
         _log.warning("no node reports its data directory, so members are not moved yet")
         return

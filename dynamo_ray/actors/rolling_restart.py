@@ -4,7 +4,7 @@ Usually a member is stopped and Ray restarts its actor. A new actor is created i
 
 - the old actor no longer exists,
 - the settings or the encryption mode change, because Ray would reuse the old arguments, or
-- the actor comes from an early release, and would stay dead if its restart failed (lasting.py).
+- the actor comes from an early release, and would stay dead if its restart failed (actor_stub.py).
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import fleet, pool, release_check
-from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
-from dynamo_ray.actors.members import NAMESPACE
+from dynamo_ray.actors.fleet import COORDINATOR, NAMESPACE, NODE, ClusterInfo
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
@@ -47,7 +46,7 @@ class ObservedCluster:
     moving: int  # the number of slots being moved
     described: dict[str, dict[str, Any]]
     members: tuple[MemberState, ...]
-    lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
+    lasting: frozenset[str]  # the members whose actors survive a failed import (actor_stub.py)
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
     configs: dict[str, ClusterConfig] = field(default_factory=dict)  # of members that report theirs
 
@@ -240,9 +239,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
 
 def folder_of(observed: ObservedCluster) -> Path:
     """Return the cluster's data directory. Raises UnavailableError if no node has reported it."""
-    known = observed.described.values()
-    folders = {Path(one["data_dir"]).parent for one in known if "data_dir" in one}
-    if not folders:
+    if not (folders := fleet.data_dirs(observed.described)):
         raise UnavailableError(
             1,
             0,

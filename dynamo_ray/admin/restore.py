@@ -22,13 +22,7 @@ from dynamo_ray.admin.backup import OnProgress, verify
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
-from dynamo_ray.admin.restore_report import (
-    NO_EXACT_KEYS,
-    DryRunCounts,
-    ExactRestoreResult,
-    RestoreResult,
-    lacking_in,
-)
+from dynamo_ray.admin.restore_report import NO_EXACT_KEYS, DryRunCounts, RestoreResult, lacking_in
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_states import Decision
 from dynamo_ray.admin.scan import Reader, open_reader
@@ -58,15 +52,6 @@ from dynamo_ray.process import runtime
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.wire.keys import client_credentials, client_token, peer_credentials
-
-__all__ = [
-    "ClusterInternals",
-    "DryRunCounts",
-    "ExactRestoreResult",
-    "RestoreResult",
-    "peer_connections",
-    "restore",
-]
 
 BATCH_KEYS = 500
 BATCH_BYTES = 1024 * 1024

@@ -150,8 +150,8 @@ async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Lo
         replies = await nodes.ask_all(names, REPAIR, (-1, True))
         if refusing := [names[n] for n, reply in replies.items() if reply and reply[0] != REPAIRED]:
             raise BadRequestError(
-                f"nodes {', '.join(sorted(refusing))} refused the request to accept the loss of"
-                " votes on exact keys, perhaps because their release is too old; run"
+                f"nodes {', '.join(sorted(refusing))} refused `repair accept-loss`, perhaps"
+                " because their release is too old; run"
                 " `dynamo-ray upgrade`, and repeat the command"
             )
         while found.lacking and asyncio.get_running_loop().time() < deadline:

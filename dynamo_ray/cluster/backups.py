@@ -11,11 +11,12 @@ from typing import Any, TypeVar
 
 from dynamo_ray.add_ons import is_thread_or_set
 from dynamo_ray.admin import backup as backups
-from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore import restore as run_restore
+from dynamo_ray.admin.restore_report import RestoreResult
 from dynamo_ray.admin.restore_selection import described
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
+from dynamo_ray.cluster.connecting import ConnectArguments, admin_session
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.errors import BackupNotFoundError, WrongTypeError
 
@@ -23,18 +24,12 @@ T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
 
 
-def back_up(
-    arguments: ConnectArguments, token: str, uri: str | os.PathLike[str], exact: bool
-) -> str:
+def back_up(arguments: ConnectArguments, uri: str | os.PathLike[str], exact: bool) -> str:
     place = _uri_of("uri", uri)
 
     async def create() -> backups.Backup:
-        client = await open_async(arguments, members_only=True)
-        try:
-            credentials = credentials_of(token)
-            return await backups.create(client.session, credentials, place, VERSION, _ignore, exact)
-        finally:
-            await client.close(0)
+        async with admin_session(arguments) as (session, credentials):
+            return await backups.create(session, credentials, place, VERSION, _ignore, exact)
 
     made = _run_interruptibly(create())
     if made.exact_lost:

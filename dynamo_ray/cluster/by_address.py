@@ -13,10 +13,9 @@ from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.cluster.connecting import (
     ConnectArguments,
+    admin_session,
     client_of,
-    credentials_of,
     iterate,
-    open_async,
     run_in_thread,
 )
 
@@ -27,22 +26,15 @@ def status(addresses: Sequence[str], token: str) -> Status:
     """Return the status of the cluster at these addresses, without using Ray."""
 
     async def query() -> Status:
-        client = await open_async(arguments_for(addresses, token), members_only=True)
-        try:
-            return await query_status(client.session, credentials_of(token))
-        finally:
-            await client.close(0)
+        async with admin_session(arguments_for(addresses, token)) as (session, credentials):
+            return await query_status(session, credentials)
 
-    status: Status = run_in_thread(query())
-    return status
+    return run_in_thread(query())
 
 
 async def count_nodes(addresses: Sequence[str], token: str) -> int:
-    client = await open_async(arguments_for(addresses, token, timeout_s=REPR_S), members_only=True)
-    try:
-        return len(client.session.placement().ring.members)
-    finally:
-        await client.close(0)
+    async with admin_session(arguments_for(addresses, token, timeout_s=REPR_S)) as (session, _):
+        return len(session.placement().ring.members)
 
 
 def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterator[list[bytes]]:
@@ -54,14 +46,14 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:
-        client = await open_async(arguments_for(addresses, token))
-        try:
+        async with admin_session(arguments_for(addresses, token), members_only=False) as (
+            session,
+            credentials,
+        ):
             scan_all = scan_exact if exact else scan_keys
-            async with aclosing(scan_all(client.session, credentials_of(token))) as found:
+            async with aclosing(scan_all(session, credentials)) as found:
                 async for page in found:
                     yield page
-        finally:
-            await client.close(0)
 
     return iterate(pages())
 

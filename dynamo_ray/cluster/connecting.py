@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -22,7 +22,7 @@ import uvloop
 
 from dynamo_ray import codecs
 from dynamo_ray.actors.ray_cluster import address_lookup
-from dynamo_ray.actors.ray_cluster.ray_selection import is_connected, parents_ray
+from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
@@ -80,6 +80,9 @@ class ConnectArguments:
     coordination: str = "server"
     transport: str = "wire"
     defaults: tuple[tuple[str, Any], ...] = ()
+
+
+Way = ConnectArguments  # its name in the clients that earlier releases have pickled
 
 
 @overload
@@ -189,6 +192,18 @@ async def open_with_token(
 ) -> tuple[AsyncClient, str]:
     session, location = await _connect_first(arguments, members_only)
     return _client(arguments, session), location.token
+
+
+@asynccontextmanager
+async def admin_session(
+    arguments: ConnectArguments, members_only: bool = True
+) -> AsyncIterator[tuple[Session, Credentials]]:
+    """Yield what the functions of admin/ need to reach a cluster, and disconnect on exit."""
+    client, token = await open_with_token(arguments, members_only)
+    try:
+        yield client.session, credentials_of(token)
+    finally:
+        await client.close(0)
 
 
 def _client(arguments: ConnectArguments, session: Session) -> AsyncClient:

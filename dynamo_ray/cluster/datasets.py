@@ -4,14 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Callable,
-    Iterable,
-    Iterator,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
@@ -44,8 +37,8 @@ from dynamo_ray.client.options import PutOptions
 from dynamo_ray.client.results import shown_at
 from dynamo_ray.cluster.connecting import (
     ConnectArguments,
+    admin_session,
     connect_args,
-    credentials_of,
     iterate,
     open_async,
     run_in_thread,
@@ -275,14 +268,11 @@ def write_tables(writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     """Write the rows of Arrow tables to the cluster, and count the written and failed rows."""
 
     async def write() -> Tally:
-        client = await open_async(writing.arguments)
-        try:
+        async with await open_async(writing.arguments) as client:
             if writing.key:
                 return await _write_rows(client, writing, given)
             items = _items(writing, given)
             return await write_all(client, items, writing.options, lambda tally: None)
-        finally:
-            await client.close()
 
     tally = asyncio.run(write())
     if tally.stopped is not None:
@@ -391,19 +381,13 @@ def reachable_way(
 
 
 async def _partitions(arguments: ConnectArguments) -> int:
-    client = await open_async(arguments, members_only=True)
-    try:
-        return client.session.config.settings.partitions
-    finally:
-        await client.close(0)
+    async with admin_session(arguments) as (session, _):
+        return session.config.settings.partitions
 
 
 async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
-    client = await open_async(read.arguments, members_only=True)
-    try:
-        async with open_reader(
-            client.session, credentials_of(read.arguments.token or "")
-        ) as reader:
+    async with admin_session(read.arguments) as (session, credentials):
+        async with open_reader(session, credentials) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
             size, has_shared = 0, False
@@ -424,8 +408,6 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
                         keys, values, size, has_shared = [], [], 0, False
             if keys:
                 yield _table(read, keys, values, has_shared)
-    finally:
-        await client.close(0)
 
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:

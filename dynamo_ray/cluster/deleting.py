@@ -18,6 +18,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster.arguments import wrong_type_text
@@ -114,13 +115,14 @@ def _delete_on_machines(stopped: StoppedCluster, ray_address: str | None) -> Non
             f" {', '.join(stopped.machines)} and can be deleted only through Ray; give the address"
             " of the Ray cluster that has these machines, for example in RAY_ADDRESS"
         )
-    from dynamo_ray.actors import placement
     from dynamo_ray.actors.ray_cluster import attaching
 
     attaching.attach_ray(ray_address)
-    folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, placement.do_on
-    placement.forget_disks(str(folder))
-    found = placement.named_disks(str(folder)) if stopped.spread else placement.machines()
+    folder, cluster_id, do_on = stopped.folder, stopped.config.cluster_id, actors.placement.do_on
+    actors.placement.forget_disks(str(folder))
+    found = (
+        actors.placement.named_disks(str(folder)) if stopped.spread else actors.placement.machines()
+    )
     views = {one.name: do_on(one.name, own_views, folder, cluster_id) for one in found}
     left = _nodes_by_machine(stopped, views)
     machines = sorted(one for one in left if left[one] is not None or one in views)

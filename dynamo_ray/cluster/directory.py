@@ -7,16 +7,16 @@ must stay in this module (tests/system/upgrade/test_entry_points.py).
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
 from dynamo_ray.cluster.start_arguments import plain_following, plain_port
 from dynamo_ray.core.membership.cluster_config import (
@@ -28,7 +28,7 @@ from dynamo_ray.core.membership.cluster_config import (
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, write_private
+from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
 from dynamo_ray.storage.identity import PATH as IDENTITY
 from dynamo_ray.storage.ownership import has_records, is_in_use
 from dynamo_ray.storage.views import PATH as VIEW
@@ -94,6 +94,27 @@ def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> b
 
 def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | None]) -> bool:
     return _keep(folder, cluster_id, deleting=left)
+
+
+def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
+    """Call `keep(folder, *args)` here, or else on Ray's nodes. Return why that failed, or ""."""
+    why = "it is on no Ray node"
+    for folder in sorted(folders):
+        try:
+            if keep(folder, *args):
+                return ""
+        except DataDirectoryError as error:
+            why = str(error).partition(";")[0]
+        if any(actors.placement.do_on_each(keep, folder, *args)):
+            return ""
+    return why
+
+
+def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[Path]:
+    """Return a running cluster's data directory, as its nodes and its profile name it."""
+    profile = load_profile(cluster)
+    saved = [Path(profile.data_dir)] if profile and profile.data_dir else []
+    return {*actors.fleet.data_dirs(statuses), *saved}
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
@@ -216,11 +237,7 @@ def write_stored(cluster: StoredCluster, overwrite: bool = True) -> bool:
         copy = cluster.folder / KEPT_FILE
         if is_written and (kept or copy.exists()):
             write_private(copy, json.dumps({cluster.config.cluster_id.hex(): kept}))
-        descriptor = os.open(cluster.folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)  # makes the file's name durable, too
-        finally:
-            os.close(descriptor)
+        sync_folder(cluster.folder)
     except OSError as error:
         raise DataDirectoryError(
             f"{path} cannot be written ({error.strerror}); check the permissions and free space of"

@@ -7,23 +7,21 @@ CLUSTER.json. A change writes both.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
+from dynamo_ray import actors
+from dynamo_ray.actors.following_store import read_setting, write_setting
 from dynamo_ray.cluster import directory, start_arguments
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.start_arguments import StartArguments
-from dynamo_ray.errors import BadRequestError, DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.profiles.files import CONFIG_FILE
 
 _log = logging.getLogger("dynamo_ray.start")
 
 
 def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
     """Return `stored` with the setting that the cluster will start with."""
-    from dynamo_ray.actors.following_store import read_setting
-
     if arguments.follow_machines is not None:
         return replace(stored, follow_machines=arguments.follow_machines)
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
@@ -33,37 +31,27 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 def publish(stored: StoredCluster) -> None:
     """Pass the setting of a starting cluster to Ray."""
-    from dynamo_ray.actors.following_store import read_setting, write_setting
-
     if stored.follow_machines or read_setting(stored.config.cluster_id):
         write_setting(stored.config.cluster_id, stored.follow_machines)
 
 
 def change(cluster: str, replace_after_s: float) -> None:
     """Change the setting of a running cluster. 0 switches following off."""
-    from dynamo_ray.actors import fleet, placement
-    from dynamo_ray.actors.following_store import write_setting
-
-    info, nodes = fleet.survey(cluster)
+    info, nodes = actors.fleet.survey(cluster)
     if replace_after_s:  # nothing may prevent switching off
         start_arguments.check_can_follow(info.config)
-        pool = fleet.describe(fleet.members(cluster, fleet.COORDINATOR), fleet.POLL_S)
+        pool = actors.fleet.describe(
+            actors.fleet.members(cluster, actors.fleet.COORDINATOR), actors.fleet.POLL_S
+        )
         if not any("following" in one for one in pool.values()):
             raise BadRequestError(
                 f"no coordinator of cluster {cluster!r} that answers can follow Ray's machines; run"
                 " `dynamo-ray upgrade`, and try again"
             )
     write_setting(info.config.cluster_id, replace_after_s)
-    folders = {*fleet.data_dirs(nodes)}
-    if (profile := load_profile(cluster)) and profile.data_dir:
-        folders.add(Path(profile.data_dir))
-    for folder in sorted(folders):
-        arguments = folder, info.config.cluster_id, replace_after_s
-        with suppress(DataDirectoryError):
-            if directory.keep_following(*arguments):
-                return
-        if any(placement.do_on_each(directory.keep_following, *arguments)):
-            return
-    _log.warning(
-        "the change was not saved in %s; repeat --follow-machines at the next start", CONFIG_FILE
-    )
+    folders, cluster_id = directory.folders_of(cluster, nodes), info.config.cluster_id
+    if directory.save_anywhere(folders, directory.keep_following, cluster_id, replace_after_s):
+        _log.warning(
+            "the change was not saved in %s; repeat --follow-machines at the next start",
+            CONFIG_FILE,
+        )

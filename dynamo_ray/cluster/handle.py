@@ -8,7 +8,11 @@ import signal
 from collections.abc import Iterator, Sequence
 from typing import Any, Unpack, overload
 
-from dynamo_ray.admin.restore import ClusterInternals, RestoreResult
+from dynamo_ray import actors
+from dynamo_ray.actors import pool_setting
+from dynamo_ray.actors.ray_cluster import log_filter
+from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.admin.restore_report import RestoreResult
 from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
@@ -16,7 +20,7 @@ from dynamo_ray.client.options import ClientOptions, T, TypedCodec
 from dynamo_ray.cluster import backups, start_arguments
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan, status
-from dynamo_ray.cluster.connecting import run_in_thread
+from dynamo_ray.cluster.connecting import connect, run_in_thread
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
@@ -66,8 +70,6 @@ class Cluster(NodeChanges):
 
     def connect(self, **options: Any) -> Client[Any]:
         """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
-        from dynamo_ray.cluster.connecting import connect
-
         where: dict[str, Any] = {"address": self.addresses, "token": self.token}
         if options.keys() & {"coordination", "transport"}:
             where = {"name": self.name}
@@ -92,7 +94,7 @@ class Cluster(NodeChanges):
         answer, and BackupError if the folder cannot be written.
         """
         arguments = arguments_for(self.addresses, self.token)
-        return backups.back_up(arguments, self.token, uri, bool_of("exact", exact))
+        return backups.back_up(arguments, uri, bool_of("exact", exact))
 
     def restore(
         self,
@@ -132,21 +134,19 @@ class Cluster(NodeChanges):
         the call waits for that one. After `timeout_s` the call returns, and unfinished snapshots
         continue in the background. Raises BadRequestError for an unknown node name.
         """
-        from dynamo_ray.actors import fleet
-
         wanted = plain_list("nodes", nodes, 'a list of names, as ["n1"]', plain_text)
         timeout_s = seconds_of("timeout_s", timeout_s)
         if not 0 < timeout_s <= 86_400:
             raise BadRequestError(
                 f"timeout_s is {timeout_s:g}; it must be above 0 and at most 86400"
             )
-        known = fleet.member_names(self.name, fleet.NODE)
+        known = actors.fleet.member_names(self.name, actors.fleet.NODE)
         for name in wanted:
             if name not in known:
                 raise BadRequestError(
                     f"cluster {self.name!r} has no node {name!r}; its nodes are {', '.join(known)}"
                 )
-        return fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
+        return actors.fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
 
     def scale_coordinators(
         self, count: int | str, *, host: str | None = None, dry_run: bool = False
@@ -163,18 +163,16 @@ class Cluster(NodeChanges):
 
         Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
         """
-        from dynamo_ray.actors import fleet, pool, pool_setting
-
         names = () if isinstance(count, str) and count == AUTO else coordinator_pool(count)
         dry_run = bool_of("dry_run", dry_run)
-        place = fleet.locate(self.name)
-        plan = pool.plan(place, names or [*fleet.default_homes(place)])
+        place = actors.fleet.locate(self.name)
+        plan = actors.pool.plan(place, names or [*actors.fleet.default_homes(place)])
         if dry_run:
             return plan
         has_machines = any(member.machine for member in place.config.members)
         check_no_host(host, has_machines)
         pool_setting.set_automatic(place.config.cluster_id, has_machines and not names)
-        self.addresses = pool.scale(place, plan, host or place.host).addresses
+        self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan
 
@@ -201,8 +199,6 @@ class Cluster(NodeChanges):
 
         Raises BadRequestError if the node does not run on this machine.
         """
-        from dynamo_ray.actors.ray_cluster import log_filter
-
         for node in self.status().nodes:
             if node.name == name and node.pid:
                 if problem := kill_error(node):
@@ -221,22 +217,26 @@ class Cluster(NodeChanges):
         If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
         shut down too, at the latest when this process exits.
         """
-        from dynamo_ray.actors import fleet
         from dynamo_ray.actors.ray_cluster import attaching
 
         if self._is_stopped:
             return
-        fleet.stop(list(fleet.members(self.name).values()))
-        if late := fleet.members(self.name):  # a coordinator may just have recreated a member
-            fleet.stop(list(late.values()))
+        actors.fleet.stop(list(actors.fleet.members(self.name).values()))
+        if late := actors.fleet.members(
+            self.name
+        ):  # a coordinator may just have recreated a member
+            actors.fleet.stop(list(late.values()))
         files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
-        if fleet.clusters():
+        if actors.fleet.clusters():
             return
         if self._owns_ray:
             attaching.detach_ray()
         else:  # this process may still have tasks in a Ray cluster that the command line launched
             atexit.register(end_leftover_ray, self.name)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"config": state.pop("charter", None)} | state)  # its name in old pickles
 
     def __enter__(self) -> Cluster:
         return self
@@ -256,9 +256,8 @@ class Cluster(NodeChanges):
 
 def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
     """Fetch the charter, view and secrets of the running cluster `name` from Ray."""
-    from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import attaching
 
     attaching.attach_ray(ray_address)
-    place = fleet.locate(name)
+    place = actors.fleet.locate(name)
     return ClusterInternals(place.config, place.view, place.secrets)

@@ -10,6 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray.actors import fleet, placement, pool, pool_setting
+from dynamo_ray.actors.ray_cluster import attaching
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.directory import StoredCluster
@@ -26,17 +28,12 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def machines(ray_address: str) -> list[Machine]:
-    from dynamo_ray.actors import placement
-    from dynamo_ray.actors.ray_cluster import attaching
-
     attaching.attach_ray(ray_address)
     return placement.machines()
 
 
 def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
     """Return `arguments` with the machines that `start` would use. Changes nothing."""
-    from dynamo_ray.actors.ray_cluster import attaching
-
     stored = directory.read_stored(folder)
     if not (stored.spread if stored else arguments.spread):
         return replace(arguments, machines=machines(ray_address))
@@ -49,8 +46,6 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
 
 def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
     """Name the disks that a new cluster will use, unless it cannot be created."""
-    from dynamo_ray.actors import placement
-
     if any(one.is_new for one in arguments.machines):
         preparing.check_start(folder, name, arguments)
         preparing.check_writable(folder)
@@ -60,8 +55,6 @@ def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
 
 
 def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> StartArguments:
-    from dynamo_ray.actors import placement
-
     stored = directory.read_stored(folder)
     if stored is None and arguments.spread and placement.has_labels():
         arguments = replace(arguments, spread=False)  # the labels say which machines hold data
@@ -76,16 +69,12 @@ def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> 
 
 
 def _machines(host: str | None) -> list[Machine]:
-    from dynamo_ray.actors import placement
-
     machines = placement.machines()
     check_no_host(host, bool(machines))
     return machines
 
 
 def undo(stored: StoredCluster) -> None:
-    from dynamo_ray.actors import fleet, placement
-
     name = stored.config.name
     with suppress(DynamoError):
         directory.undo(stored, placement.do_on)
@@ -96,9 +85,6 @@ def undo(stored: StoredCluster) -> None:
 def start_members(
     stored: StoredCluster, host: str, names: Sequence[str], machines: Sequence[Machine]
 ) -> Cluster:
-    from dynamo_ray.actors import fleet, placement, pool, pool_setting
-    from dynamo_ray.actors.ray_cluster import attaching
-
     config, folder = stored.config, stored.folder.absolute()
     machine_names = [machine.name for machine in machines] or [""]
     present = stored.placement(machine_names, placement.do_on)

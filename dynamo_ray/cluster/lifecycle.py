@@ -9,10 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
+from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
-from dynamo_ray.cluster import directory, following, launch, preparing
+from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.running import clear_abandoned, only_cluster
@@ -20,6 +21,7 @@ from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
+from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
 from dynamo_ray.redis.admin import port_changes as redis
 from dynamo_ray.wire.certificates import WILDCARD_HOSTS
@@ -153,11 +155,10 @@ def _start(
         redis.check_free(arguments, host or LOOPBACK)
     clear_abandoned()
     owns_ray = ray_selection.ensure(ray_address, ray_options)
-    from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import attaching
-    from dynamo_ray.ray_compat import ray_internals
+    from dynamo_ray.cluster import launch  # loads Ray
 
-    if fleet.member_names(name, fleet.NODE):
+    if actors.fleet.member_names(name, actors.fleet.NODE):
         return _running(name, arguments, exist_ok)
     if host in WILDCARD_HOSTS:
         _log.warning(

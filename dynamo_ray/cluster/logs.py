@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo_ray import actors
 from dynamo_ray.actors.member_logs import MAX_PROCESSES, MachineLogs, ProcessLog, read
 
 
@@ -22,12 +23,11 @@ def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
 
 def logs_through_ray(cluster: str, member: str, ray_address: str) -> Logs:
     """Search every Ray node, because a member may have run on several."""
-    from dynamo_ray.actors import placement
     from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 
     attach_ray(ray_address)
-    asked = len(placement.alive_ids())
-    return _merged(placement.do_on_each(read, cluster, member), asked)
+    asked = len(actors.placement.alive_ids())
+    return _merged(actors.placement.do_on_each(read, cluster, member), asked)
 
 
 def _merged(answers: list[MachineLogs], asked: int) -> Logs:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import actors
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
@@ -62,9 +63,7 @@ def no_progress(transfers: Transfers) -> None:
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
     """Query the cluster `name`; return (slot owners, progress of moves, node statuses by name)."""
-    from dynamo_ray.actors import fleet
-
-    place, described = fleet.survey(name)
+    place, described = actors.fleet.survey(name)
     placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
     moving = {node: one for node, one in giving.items() if one["left"] or one["step"]}
@@ -78,8 +77,6 @@ def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     Does nothing and returns 0 while other slots are moving. Unless `forced` is set, raises
     UnsafeChangeError if a partition that would move has fewer than W live copies.
     """
-    from dynamo_ray.actors import fleet
-
     placement, _, described = observe(name)
     if placement.under_way:
         return 0
@@ -87,7 +84,7 @@ def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
-        fleet.publish(name, placement.with_transfer_requests(plan.receivers.items(), stamp))
+        actors.fleet.publish(name, placement.with_transfer_requests(plan.receivers.items(), stamp))
     return len(plan.moves)
 
 
@@ -142,9 +139,6 @@ def site_for(
     `node` is the new node's name, by default the next free one. `old` names the node that it
     replaces, if any. Raises BadRequestError if the new name is invalid or its directory exists.
     """
-    from dynamo_ray.actors.fleet import dir_for_new_node
-    from dynamo_ray.actors.placement import do_on
-
     placement, _, described = observe(name)
     replaced = None if old is None else member_of(placement.ring, old)
     home = _pick_machine(placement, replaced)
@@ -160,16 +154,14 @@ def site_for(
     else:
         zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
-    folder = dir_for_new_node(name, machine, placement.view, described)
-    node = node_plans.name_for(node, placement, do_on(machine, names_in, folder))
+    folder = actors.fleet.dir_for_new_node(name, machine, placement.view, described)
+    node = node_plans.name_for(node, placement, actors.placement.do_on(machine, names_in, folder))
     return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folder / node), home)
 
 
 def _name_disk(site: NodeSite) -> None:
-    from dynamo_ray.actors.placement import name_disks
-
     if site.home:
-        name_disks(os.path.dirname(site.folder), [site.home])
+        actors.placement.name_disks(os.path.dirname(site.folder), [site.home])
 
 
 def names_in(folder: Path) -> list[str]:
@@ -177,7 +169,6 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | None:
-    from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import presence
 
     used = [member.machine for member in placement.ring.members]
@@ -185,7 +176,7 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
         return None
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
-    present = presence.machines_for_node(fleet.locate(placement.config.name), staying)
+    present = presence.machines_for_node(actors.fleet.locate(placement.config.name), staying)
     if not present:
         raise BadRequestError(
             f"cannot add a node to cluster {placement.config.name!r}, because no machine that can"
@@ -205,21 +196,17 @@ def join(
     timeout_s: float = 600.0,
     moved: OnTransfers = no_progress,
 ) -> str:
-    from dynamo_ray.actors import fleet
-
     plan = _plan(name, node_plans.add_planner(site.member), forced)
     _name_disk(site)
-    fleet.join(name, site.member, site.folder, View())
+    actors.fleet.join(name, site.member, site.folder, View())
     _adjust_pool(name)
     settle(name, timeout_s, moved, forced, plan)
     return site.member.name
 
 
 def _adjust_pool(name: str) -> None:
-    from dynamo_ray.actors import pool
-
     try:
-        if info := pool.reconcile(name):
+        if info := actors.pool.reconcile(name):
             files.save_addresses(name, info.config.cluster_id, info.addresses)
     except UnavailableError as error:  # the other coordinators serve, so the change can go on
         _warn(f"a coordinator did not start ({error}); the cluster keeps trying")
@@ -238,16 +225,16 @@ def replace(
     moved: OnTransfers = no_progress,
     warn: Callable[[str], None] = _warn,
 ) -> str:
-    from dynamo_ray.actors import fleet
-
     began = time.monotonic()
     plan = _plan(name, node_plans.replace_planner(old, site.member, forced), forced)
     (gone,) = plan.dead
     member = member_of(plan.after, site.member.name)
     _name_disk(site)
-    fleet.end(name, old)
-    fleet.join(name, member, site.folder, View(ends={gone: member.node}))
-    fleet.end(name, old)  # actors/homing.py may have restarted it while it was still in the ring
+    actors.fleet.end(name, old)
+    actors.fleet.join(name, member, site.folder, View(ends={gone: member.node}))
+    actors.fleet.end(
+        name, old
+    )  # actors/homing.py may have restarted it while it was still in the ring
     _adjust_pool(name)
 
     def remaining() -> str:
@@ -257,7 +244,7 @@ def replace(
 
     _wait_while(remaining, timeout_s)
     placement, _, described = observe(name)
-    fleet.publish(name, placement.view)  # so that every member knows the current nodes
+    actors.fleet.publish(name, placement.view)  # so that every member knows the current nodes
     # Moves to or from a node that is down would not finish. Its own replacement makes them.
     names = [one.name for one in placement.ring.members]
     away = sorted(one for one in names if described.get(one, {}).get("state") != "up")
@@ -349,12 +336,11 @@ class NodeChanges:
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight = float(plain_number("weight", weight))
-        from dynamo_ray.actors import fleet
 
         plan = _plan(self.name, node_plans.weight_planner(name, weight), force)
         if text := node_plans.spread_warning(plan):
             warnings.warn(text, RuntimeWarning, stacklevel=2)
-        fleet.set_weight(self.name, name, weight)
+        actors.fleet.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
 
     def remove_node(
@@ -373,7 +359,6 @@ class NodeChanges:
         """
         began = time.monotonic()
         self.drain_node(name, force=force, timeout_s=timeout_s, moved=moved)
-        from dynamo_ray.actors import fleet
 
         def remaining() -> str:
             placement, _, described = observe(self.name)
@@ -386,9 +371,9 @@ class NodeChanges:
         placement = observe(self.name)[0]
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
         end = removal_by_operator(member_of(placement.ring, name))
-        fleet.publish(self.name, placement.learn(end).view)
+        actors.fleet.publish(self.name, placement.learn(end).view)
         time.sleep(1.0)  # let the node redirect late requests to the new owners
-        fleet.end(self.name, name)
+        actors.fleet.end(self.name, name)
         _adjust_pool(self.name)
 
     def replace_node(
@@ -422,11 +407,10 @@ class NodeChanges:
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         settle(self.name, timeout_s, moved, force)
-        from dynamo_ray.actors import fleet
 
         for node, status in observe(self.name)[2].items():
             if status["state"] == "removed":
-                fleet.end(self.name, node)
+                actors.fleet.end(self.name, node)
 
     def upgrade(
         self,
@@ -495,11 +479,9 @@ class NodeChanges:
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
         """
-        from dynamo_ray.actors import fleet
-
         values = {"r": r, "durability": durability, "limits": limits, "times": times}
         given = plain_settings({name: one for name, one in values.items() if one is not None})
         force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
         plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
-        self.config = fleet.locate(self.name).config
+        self.config = actors.fleet.locate(self.name).config
         return plan

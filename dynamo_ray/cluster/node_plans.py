@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeVar
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.core.membership.machines import MACHINE, zone_from
@@ -21,6 +21,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
 from dynamo_ray.profiles.files import check_name
 
+T = TypeVar("T")
 States = Mapping[str, str]
 Planner = Callable[[Ring, States], Plan]
 LESS_SPREAD = "after this change, the copies of a key are spread over"
@@ -31,10 +32,7 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
     """Create a ring member with a random id. Raises BadRequestError for an invalid argument."""
     check_name(name)
     weight = _weight(weight)
-    try:
-        return Member(os.urandom(8), name, zone, weight, machine)
-    except ValueError as error:
-        raise BadRequestError(str(error)) from error
+    return _validated(lambda: Member(os.urandom(8), name, zone, weight, machine))
 
 
 def check_zone(ring: Ring, given: str) -> str:
@@ -47,10 +45,7 @@ def check_zone(ring: Ring, given: str) -> str:
     known = [member.zone for member in ring.members]
     if given in known:
         return given
-    try:
-        zone = zone_from(given)
-    except ValueError as error:
-        raise BadRequestError(str(error)) from error
+    zone = _validated(lambda: zone_from(given))
     return next((one for one in known if one.strip() == zone), zone)
 
 
@@ -224,8 +219,8 @@ def _is_responsive(state: str) -> bool:
     return state == "up" or state.startswith("suspected")
 
 
-def _validated(planned: Callable[[], Plan]) -> Plan:
+def _validated(build: Callable[[], T]) -> T:
     try:
-        return planned()
+        return build()
     except ValueError as error:
         raise BadRequestError(str(error)) from error

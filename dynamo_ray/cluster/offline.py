@@ -24,7 +24,7 @@ from dynamo_ray.storage import registers
 from dynamo_ray.storage.damage import NODE, Damage
 from dynamo_ray.storage.disk import Disk, RealDisk, boot_id
 from dynamo_ray.storage.dry_run import DryRunDisk
-from dynamo_ray.storage.dry_run import FileChange as FileChange
+from dynamo_ray.storage.dry_run import FileChange as FileChange  # the CLI imports no storage
 from dynamo_ray.storage.errors import DirectoryInUseError, DirectoryRefusedError, StorageError
 from dynamo_ray.storage.examine import (
     DataCounts,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 import logging
 import secrets
-import socket
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
+from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     encryption_in,
@@ -182,10 +182,7 @@ def check_not_running(folder: Path, name: str) -> None:
 
 def check_host(host: str) -> None:
     """Raise BadRequestError if this machine cannot listen at `host`."""
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as one:
-            one.bind((host, 0))
-    except OSError as error:
+    if error := bind_error(host, 0):
         raise BadRequestError(
             f"members cannot listen at {host} ({error.strerror or error});"
             " give an address of this machine"

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from dynamo_ray import actors
 from dynamo_ray.cluster import upgrading
 from dynamo_ray.cluster.directory import keep_config
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -45,17 +46,13 @@ class Restart:
 
 def current(cluster: str) -> tuple[dict[str, Any], list[str]]:
     """Return the cluster's newest settings, and the members that still run with earlier ones."""
-    from dynamo_ray.actors import rolling_restart
-
-    observed = rolling_restart.observe(cluster)
+    observed = actors.rolling_restart.observe(cluster)
     return flat(observed.place.config.settings), sorted(observed.outdated)
 
 
 def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: float) -> Restart:
     """Restart the members `names`, or all if it is None, one at a time. Return the plan."""
-    from dynamo_ray.actors import rolling_restart
-
-    observed = rolling_restart.observe(cluster)
+    observed = actors.rolling_restart.observe(cluster)
     known = [one.name for one in observed.members]
     for name in names or ():
         if name not in known:
@@ -65,7 +62,7 @@ def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: fl
             )
     members = _to_restart(observed, set(known if names is None else names))
     if not dry_run:
-        with rolling_restart.upgrade_lock(cluster):
+        with actors.rolling_restart.upgrade_lock(cluster):
             upgrading.Rollout(cluster, wait_s, task="restart").run(members)
     return Restart(members, {}, 1, upgrading.risks_of(observed, members))
 
@@ -74,12 +71,10 @@ def change(
     cluster: str, given: Mapping[str, Any], force: bool, dry_run: bool, wait_s: float
 ) -> Restart:
     """Change the settings `given` by rolling restarts, and return the plan."""
-    from dynamo_ray.actors import rolling_restart
-
     if dry_run:
-        return _plan(rolling_restart.observe(cluster), given, force)[0]
-    with rolling_restart.upgrade_lock(cluster):
-        observed = rolling_restart.observe(cluster)
+        return _plan(actors.rolling_restart.observe(cluster), given, force)[0]
+    with actors.rolling_restart.upgrade_lock(cluster):
+        observed = actors.rolling_restart.observe(cluster)
         plan, rounds = _plan(observed, given, force)
         config = observed.place.config
         for number, settings in enumerate(rounds, 1):
@@ -120,8 +115,6 @@ def _plan(
 
 def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
     """Return the members to restart. Raises BadRequestError if that would change a release."""
-    from dynamo_ray.actors import rolling_restart
-
     members = observed.members
     if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
         raise BadRequestError(
@@ -131,7 +124,7 @@ def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
     first = [one.name for one in members if one.state in INTERRUPTED]
     order = tuple(dict.fromkeys([*first, *(one.name for one in members if one.name in names)]))
     if order:
-        upgrading.check_installed(rolling_restart.with_installed(observed))
+        upgrading.check_installed(actors.rolling_restart.with_installed(observed))
     return order
 
 
@@ -149,11 +142,12 @@ class _SettingsRollout(upgrading.Rollout):
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         # Otherwise the next start could lower a limit that stored data already needs.
-        from dynamo_ray.actors import placement, rolling_restart
 
-        folder = rolling_restart.folder_of(observed)
+        folder = actors.rolling_restart.folder_of(observed)
         arguments = folder, self._config
-        if not any([keep_config(*arguments), *placement.do_on_each(keep_config, *arguments)]):
+        if not any(
+            [keep_config(*arguments), *actors.placement.do_on_each(keep_config, *arguments)]
+        ):
             raise DataDirectoryError(
                 f"the settings cannot be saved, because {folder / CONFIG_FILE} is on no Ray node;"
                 " run the command on the machine where the cluster was started"

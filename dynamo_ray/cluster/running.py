@@ -12,8 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import actors
+from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.ray_cluster import local_ray
-from dynamo_ray.actors.ray_cluster.ray_selection import is_connected
+from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import (
@@ -120,9 +122,8 @@ def has_exited(profile: Profile) -> bool:
 def _clusters_in_ray() -> list[str]:
     if not is_connected():
         return []
-    from dynamo_ray.actors import fleet
 
-    return fleet.clusters()
+    return actors.fleet.clusters()
 
 
 def any_listening(addresses: Iterable[str]) -> bool:
@@ -138,15 +139,10 @@ def _host_and_port(address: str) -> tuple[str, int]:
 
 
 def _is_local_address(address: str) -> bool:
-    if not address:
-        return True
     try:
-        host, _ = _host_and_port(address)
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as one:
-            one.bind((host, 0))
-    except (OSError, ValueError):
+        return not address or bind_error(_host_and_port(address)[0], 0) is None
+    except ValueError:
         return False
-    return True
 
 
 def _accepts(address: str) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.directory import keep_encryption
 from dynamo_ray.cluster.start_arguments import (
@@ -84,20 +85,18 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
     encryption mode; None or "" means no change. Raises BadRequestError if the release is missing on
     a machine, and SettingsError if a machine cannot use the encryption mode.
     """
-    from dynamo_ray.actors import rolling_restart
-
     if encrypt is not None:
         check_encrypt(encrypt)
         encrypt = encryption_mode(encrypt) if encrypt else None
-    observed = rolling_restart.observe(cluster)
-    members = rolling_restart.with_installed(observed)
+    observed = actors.rolling_restart.observe(cluster)
+    members = actors.rolling_restart.with_installed(observed)
     check_installed(members)
     if encrypt:
         _check_encrypted(observed, encrypt)
     waiting = _turns(members, encrypt, {one.name for one in members} if everybody else set())
     expected = list(risks_of(observed, waiting))
     if encrypt and not all(one.encrypt for one in members):
-        hosts = rolling_restart.old_clients(observed)
+        hosts = actors.rolling_restart.old_clients(observed)
         connected = f": some are connected now, from {', '.join(hosts)}" if hosts else ""
         expected.append(CANNOT_USE_TLS.format(connected))
         if encrypt == SECRET:
@@ -146,7 +145,6 @@ def check_installed(members: tuple[MemberState, ...]) -> None:
 
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
-    from dynamo_ray.actors import rolling_restart
     from dynamo_ray.redis import port_setting
 
     if encrypt == SECRET and port_setting.read(observed.place.config.cluster_id):
@@ -157,7 +155,7 @@ def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
             f" run `dynamo-ray upgrade` without --encrypt to bring them to {VERSION}, then run"
             " this command again"
         )
-    problems = rolling_restart.encryption_problems(observed, encrypt)
+    problems = actors.rolling_restart.encryption_problems(observed, encrypt)
     if len(problems) == 1 == len({one.machine for one in observed.members if one.machine}):
         raise SettingsError(*problems.values())
     if problems:
@@ -179,10 +177,8 @@ def execute(
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
     """
-    from dynamo_ray.actors import rolling_restart
-
-    with rolling_restart.upgrade_lock(cluster):
-        members = rolling_restart.observe(cluster).members if everybody else ()
+    with actors.rolling_restart.upgrade_lock(cluster):
+        members = actors.rolling_restart.observe(cluster).members if everybody else ()
         Rollout(cluster, timeout_s, encrypt).run([one.name for one in members])
 
 
@@ -203,8 +199,6 @@ class Rollout:
         self._done = 0
 
     def run(self, forced: Collection[str]) -> None:
-        from dynamo_ray.actors import rolling_restart
-
         self._forced = set(forced)
         observed, waiting = self._next()
         self._save(observed, waiting)
@@ -229,9 +223,9 @@ class Rollout:
             )
         if observed.substitute:
             time.sleep(DETECT_S)
-            rolling_restart.stop_substitute(observed)
+            actors.rolling_restart.stop_substitute(observed)
             _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
-            observed = rolling_restart.observe(self._cluster)
+            observed = actors.rolling_restart.observe(self._cluster)
         config = observed.place.config
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
 
@@ -242,9 +236,7 @@ class Rollout:
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
         """Return the cluster's status, and the members to restart whatever their release."""
-        from dynamo_ray.actors import rolling_restart
-
-        return rolling_restart.observe(self._cluster), self._forced
+        return actors.rolling_restart.observe(self._cluster), self._forced
 
     def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
         """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
@@ -277,8 +269,6 @@ class Rollout:
 
     def _restart(self, observed: ObservedCluster, member: MemberState) -> float:
         """Restart a member, wait until it is back, and return its downtime in seconds."""
-        from dynamo_ray.actors import rolling_restart
-
         encrypt = member.encrypt if self._encrypt is None else self._encrypt
         if [one for one in observed.members if one.role != NODE_ROLE] == [member]:
             _log.info(
@@ -287,24 +277,22 @@ class Rollout:
                 member.name,
             )
             if observed.substitute != "up":
-                rolling_restart.start_substitute(observed, encrypt)
+                actors.rolling_restart.start_substitute(observed, encrypt)
             time.sleep(DETECT_S)
         _log.info("%s is restarting with %s", member.name, self._target)
         began = time.monotonic()
         # Defer Ctrl-C, which could otherwise leave the member stopped.
-        uninterrupted(rolling_restart.restart, observed, member, encrypt)
+        uninterrupted(actors.rolling_restart.restart, observed, member, encrypt)
         self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
         self._done += 1
         self._forced.discard(member.name)
         return time.monotonic() - began
 
     def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
-        from dynamo_ray.actors import rolling_restart
-
         began = progress_at = time.monotonic()
         recovery = None
         while True:
-            status = rolling_restart.describe(self._cluster, member)
+            status = actors.rolling_restart.describe(self._cluster, member)
             is_new = status["state"] == "up" and status["pid"] != old_pid
             runs = status.get("runs"), status.get("level")
             if is_new and runs == RELEASE and status.get("encrypt") == encrypt:
@@ -323,11 +311,12 @@ class Rollout:
 
 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
-    from dynamo_ray.actors import placement, rolling_restart
-
-    folder, cluster_id = rolling_restart.folder_of(observed), observed.place.config.cluster_id
+    folder, cluster_id = (
+        actors.rolling_restart.folder_of(observed),
+        observed.place.config.cluster_id,
+    )
     arguments = folder, cluster_id, encrypt
-    if keep_encryption(*arguments) or any(placement.do_on_each(keep_encryption, *arguments)):
+    if keep_encryption(*arguments) or any(actors.placement.do_on_each(keep_encryption, *arguments)):
         return
     _log.warning(
         "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",

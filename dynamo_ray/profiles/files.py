@@ -264,3 +264,12 @@ def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
     finally:
         Path(temporary).unlink(missing_ok=True)
     return True
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the names of a folder's files durable."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

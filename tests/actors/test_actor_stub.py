@@ -15,6 +15,7 @@ from ray import cloudpickle
 
 from dynamo_ray.actors import members
 from dynamo_ray.actors.actor_stub import Lasting, restartable
+from dynamo_ray.actors.fleet import CLASSES, NODE
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
 from tests.system.upgrade.releases import FIRST_RELEASE
 
@@ -39,15 +40,8 @@ print(kept.__name__, one.describe()["state"], one.describe(5.0)["problem"], one.
 """
 
 
-class Tried:
-    """A stub actor class with a unique name, because a Ray job caches classes by name."""
-
-    def describe(self, wait_s: float = 0.0) -> None: ...
-
-
 def test_wrapped_actor_keeps_class_name_and_public_methods() -> None:
-    for member in (NodeActor, CoordinatorActor):
-        kept = restartable(member)
+    for member, kept in zip((NodeActor, CoordinatorActor), CLASSES.values(), strict=True):
         assert kept.__name__ == member.__name__
         public = {name for name in dir(member) if not name.startswith("_")}
         assert {name for name in dir(kept) if not name.startswith("_")} == public
@@ -69,7 +63,7 @@ def test_actor_classes_have_all_methods_of_first_release() -> None:
 def test_wrapped_actor_loads_without_installed_package() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOADED],
-        input=cloudpickle.dumps(restartable(NodeActor)),
+        input=cloudpickle.dumps(CLASSES[NODE]),
         capture_output=True,
         timeout=60,
         check=True,
@@ -94,7 +88,7 @@ def test_actor_recovers_once_broken_installation_is_completed(
     installed.write_text(HALF)
     found = {"PYTHONPATH": str(tmp_path)}
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": 0}
-    kept = ray.remote(restartable(Tried)).options(runtime_env={"env_vars": found}, **options)
+    kept = ray.remote(restartable("Tried")).options(runtime_env={"env_vars": found}, **options)
     actor = kept.remote("one", 2)
     pids = set()
 

@@ -9,9 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.actors.actor_stub import restartable
-from dynamo_ray.actors.fleet import row_of
-from dynamo_ray.actors.members import NodeActor
+from dynamo_ray.actors.fleet import CLASSES, NODE, row_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -35,7 +33,7 @@ def test_node_closes_its_log_on_sigterm(ray_here: str, tmp_path: Path) -> None:
     # Disable restarts, so that the files can be inspected after the exit.
     options = {"num_cpus": 0, "max_restarts": 0, "max_concurrency": 64}
     given = founding, row_of(member), str(tmp_path / "n1"), "127.0.0.1"
-    actor = ray.remote(restartable(NodeActor)).options(**options).remote(*given)
+    actor = ray.remote(CLASSES[NODE]).options(**options).remote(*given)
     description = ray.get(actor.describe.remote(30.0), timeout=60)
     assert description["state"] == "up", description
     started_at = time.monotonic()

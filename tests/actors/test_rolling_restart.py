@@ -38,7 +38,7 @@ def test_version_query_waits_for_slow_member(
     cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow member's release is still determined, so that it is not mistaken for an old one."""
-    answers_s, running = 5.0, rolling_restart.installed.running
+    answers_s, running = 5.0, rolling_restart.release_check.running
 
     def busy(actor: Any, label: str) -> dict[str, Any]:
         import time
@@ -46,7 +46,7 @@ def test_version_query_waits_for_slow_member(
         time.sleep(2 * answers_s)
         return running(actor, label)
 
-    monkeypatch.setattr(rolling_restart.installed, "running", busy)
+    monkeypatch.setattr(rolling_restart.release_check, "running", busy)
     monkeypatch.setattr(rolling_restart, "ANSWER_S", answers_s)
     monkeypatch.setattr(rolling_restart, "BUSY_S", 120.0)
     seen = rolling_restart.observe(cluster.name)

@@ -11,7 +11,8 @@ import pytest
 
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.backup import create, listing, opened, verify
-from dynamo_ray.admin.restore import ClusterInternals, DryRunCounts, RestoreResult, restore
+from dynamo_ray.admin.restore import ClusterInternals, restore
+from dynamo_ray.admin.restore_report import DryRunCounts, RestoreResult
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.membership.ring import partition_of

@@ -11,7 +11,8 @@ import pytest
 from dynamo_ray.admin.backup import create, listing, opened, verify
 from dynamo_ray.admin.exact import scan_exact
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
-from dynamo_ray.admin.restore import ClusterInternals, DryRunCounts, ExactRestoreResult, restore
+from dynamo_ray.admin.restore import ClusterInternals, restore
+from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult
 from dynamo_ray.admin.votes import compare, votes_on
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership.slots import placed

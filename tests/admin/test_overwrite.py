@@ -11,8 +11,9 @@ import pytest
 
 from dynamo_ray.admin.backup import opened
 from dynamo_ray.admin.exact import Values
-from dynamo_ray.admin.restore import ClusterInternals, RestoreResult, _Restorer, restore
+from dynamo_ray.admin.restore import ClusterInternals, _Restorer, restore
 from dynamo_ray.admin.restore_report import RestoreCounts as Counts
+from dynamo_ray.admin.restore_report import RestoreResult
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.exact import gc

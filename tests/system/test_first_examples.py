@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from cli.demo.fast_path_share import put_counts
+from cli.demo.demo_steps import put_counts
 from dynamo_ray import CONCURRENT, AsyncClient, Client
 from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.native import module

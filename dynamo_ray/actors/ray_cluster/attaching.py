@@ -20,7 +20,7 @@ from dynamo_ray.actors.ray_cluster.local_ray import (
     preserve_handlers,
     reachable,
 )
-from dynamo_ray.actors.ray_cluster.ray_selection import check_process, wanted_address
+from dynamo_ray.actors.ray_cluster.process_state import check_process, wanted_address
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
 from dynamo_ray.ray_compat import ray_internals

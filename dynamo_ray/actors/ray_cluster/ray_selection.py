@@ -9,11 +9,12 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
+from dynamo_ray.actors.ray_cluster import local_ray
+from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connected, wanted_address
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError
-from dynamo_ray.process import forks, green
 from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, similar
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
@@ -22,77 +23,8 @@ from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
 _applied: dict[str, dict[str, str]] = {}
 
 
-class _Forked:
-    """The Ray address that a forked process has inherited from its parent, if any.
-
-    Such a process must not call Ray: Ray's threads do not survive a fork, so calls would hang.
-    """
-
-    address = ""
-    at_fork = ""
-
-
-def is_connected() -> bool:
-    ray = sys.modules.get("ray")
-    return bool(not _inherited_address() and ray is not None and ray.is_initialized())
-
-
-def parents_ray() -> str:
-    """Return the Ray address that this process's parent was connected to at the fork, or ""."""
-    if not _inherited_address():
-        return ""
-    from dynamo_ray.actors.ray_cluster.local_ray import reachable
-
-    return reachable(_Forked.address)
-
-
-def check_process() -> None:
-    """Raise if Ray would hang in this process, because of a fork or of patched threads."""
-    if green.has_green_threads() and not is_connected():  # `ray.init` would never return
-        raise BadRequestError(
-            "Ray cannot be joined once gevent or eventlet has patched threads; use"
-            " `dynamo_ray.connect` without transport='ray' here, and manage the cluster with the"
-            " `dynamo-ray` command"
-        )
-    if _inherited_address():
-        raise ClusterNotFoundError(
-            "this process cannot use Ray, because it was forked from a process that is connected"
-            " to Ray; start it with multiprocessing.get_context('spawn') instead"
-        )
-
-
-def _inherited_address() -> str:
-    # The hooks below miss a fork before the import of this module, and a fork by uWSGI.
-    if not _Forked.address and forks.has_inherited_ray():
-        _Forked.address = _ray_address()
-    return _Forked.address
-
-
-def _ray_address() -> str:
-    return str(sys.modules["ray"].get_runtime_context().gcs_address)
-
-
-def _before_fork() -> None:
-    _Forked.at_fork = ""
-    with suppress(AttributeError):  # Ray is still being imported
-        if is_connected():
-            _Forked.at_fork = _ray_address()
-
-
-def _after_fork() -> None:
-    _Forked.address = _Forked.address or _Forked.at_fork
-
-
-os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
-
-
 def is_chosen(ray_address: str | None) -> bool:
     return is_connected() or bool(ray_address) or "RAY_ADDRESS" in os.environ
-
-
-def wanted_address(ray_address: str | None) -> str:
-    """Return `ray_address`, or else RAY_ADDRESS, or else ""."""
-    return (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
 
 
 def needs_new_ray(ray_address: str | None) -> bool:
@@ -151,10 +83,8 @@ def ensure(ray_address: str | None, options: Mapping[str, Any] = IMPLICIT) -> bo
     """
     check_process()
     if needs_new_ray(ray_address):
-        from dynamo_ray.actors.ray_cluster.local_ray import start_here
-
         with _applying(options):
-            start_here(options)
+            local_ray.start_here(options)
         return True
     from dynamo_ray.actors.ray_cluster import attaching
 
@@ -173,9 +103,7 @@ def attach_to_ray_of(
         if profile is None and (is_kept(cluster) or mount_missing(cluster)):
             raise ClusterNotFoundError(missing(cluster))
         if profile and "token_path" in profile.ray:
-            from dynamo_ray.actors.ray_cluster.local_ray import use
-
-            use(profile.ray)  # before Ray is imported and reads its token
+            local_ray.use(profile.ray)  # before Ray is imported and reads its token
         ray_address = profile.ray_address if profile else None
     from dynamo_ray.actors.ray_cluster import attaching
 

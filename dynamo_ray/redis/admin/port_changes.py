@@ -11,9 +11,9 @@ import logging
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
+from dynamo_ray import actors
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.cluster import directory, start_arguments
 from dynamo_ray.cluster.directory import StoredCluster
@@ -21,8 +21,8 @@ from dynamo_ray.cluster.start_arguments import OFF, StartArguments
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
-from dynamo_ray.errors import BadRequestError, DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
+from dynamo_ray.errors import BadRequestError
+from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
 from dynamo_ray.wire.encryption import SECRET
 
@@ -73,14 +73,13 @@ def wait_until_open(stored: StoredCluster) -> None:
 
 def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus:
     """Set the Redis port of a running cluster (None for off), and return the resulting status."""
-    from dynamo_ray.actors import fleet
     from dynamo_ray.redis import port_setting
 
-    place = fleet.locate(cluster)
+    place = actors.fleet.locate(cluster)
     cluster_id = place.config.cluster_id
-    described = fleet.describe(fleet.members(cluster), fleet.POLL_S)
+    described = actors.fleet.describe(actors.fleet.members(cluster), actors.fleet.POLL_S)
     if port is not None:  # nothing may prevent switching off
-        _check_members(fleet.merged(place.view, described.values()), described)
+        _check_members(actors.fleet.merged(place.view, described.values()), described)
         if port != port_setting.read(cluster_id):
             _check_coordinators(cluster, port, described)
     if dry_run:
@@ -108,16 +107,15 @@ def _check_members(view: View, described: Described) -> None:
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:
     """Raise BadRequestError if none of the coordinators that answer could listen on `port`."""
-    from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import attaching
     from dynamo_ray.actors.replies import replies
 
     calls = {
         host: handle.__ray_call__.remote(lambda _, *address: bind_error(*address), host, port)
-        for name, handle in fleet.members(cluster, fleet.COORDINATOR).items()
+        for name, handle in actors.fleet.members(cluster, actors.fleet.COORDINATOR).items()
         if (host := host_of(described.get(name, {})))
     }
-    errors = replies(calls, fleet.POLL_S)
+    errors = replies(calls, actors.fleet.POLL_S)
     if errors and all(errors.values()):
         host = min(errors)
         raise BadRequestError(_unusable(host, port, errors[host], attaching.ray_address()))
@@ -138,34 +136,21 @@ def _unusable(host: str, port: int, error: OSError, ray_address: str) -> str:
 
 def _save(cluster: str, cluster_id: bytes, port: int | None, described: Described) -> Iterator[str]:
     """Save the port in CLUSTER.json, on whichever machine that is. Yield a problem on failure."""
-    from dynamo_ray.actors import placement
-
-    folders = {Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one}
-    if (profile := load_profile(cluster)) and profile.data_dir:
-        folders.add(Path(profile.data_dir))
-    why = "it is on no Ray node"
-    for folder in sorted(folders):
-        arguments = folder, cluster_id, port
-        try:
-            if directory.keep_redis_port(*arguments):
-                return
-        except DataDirectoryError as error:
-            why = str(error).partition(";")[0]
-        if any(placement.do_on_each(directory.keep_redis_port, *arguments)):
-            return
-    yield (
-        f"the change was not saved in {CONFIG_FILE} ({why}); give --redis-port {port or OFF} when"
-        " you start the cluster again"
-    )
+    folders = directory.folders_of(cluster, described)
+    if why := directory.save_anywhere(folders, directory.keep_redis_port, cluster_id, port):
+        yield (
+            f"the change was not saved in {CONFIG_FILE} ({why}); give --redis-port {port or OFF}"
+            " when you start the cluster again"
+        )
 
 
 def _applied(cluster: str, port: int | None) -> RedisStatus:
     """Wait until all coordinators have tried `port`, and return the Redis status then."""
-    from dynamo_ray.actors import fleet
-
     deadline = time.monotonic() + APPLY_S
     while True:
-        described = fleet.describe(fleet.members(cluster, fleet.COORDINATOR), fleet.POLL_S)
+        described = actors.fleet.describe(
+            actors.fleet.members(cluster, actors.fleet.COORDINATOR), actors.fleet.POLL_S
+        )
         late = [name for name, one in described.items() if not _has_tried(one, port)]
         status = redis_status([{**one, "name": name} for name, one in described.items()])
         if not late and not status.problems:

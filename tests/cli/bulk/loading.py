@@ -7,8 +7,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from cli.bulk.inputs import open_source
 from cli.bulk.items import Columns, SizeLimits
+from cli.bulk.part_files import open_source
 from dynamo_ray.client.bulk_write import Item, Refusal
 
 

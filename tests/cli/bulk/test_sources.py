@@ -22,9 +22,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cli.bulk.csv_rows import SECOND_HEADER, Dialect, RowReader
-from cli.bulk.inputs import STORED_WHOLE, InputFormat, Source, open_source
+from cli.bulk.inputs import STORED_WHOLE, InputFormat, Source
 from cli.bulk.items import DUMP_SCHEMA, NAMELESS, Columns, SizeLimits
 from cli.bulk.parquet_rows import ParquetSink
+from cli.bulk.part_files import open_source
 from cli.bulk.text_files import InputFile, TextReader
 from cli.exits import CommandError, Exit
 from dynamo_ray.client.bulk_write import Item, Refusal

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cli.bulk.csv_dump import CsvSink
-from cli.bulk.inputs import open_source
 from cli.bulk.items import Columns, SizeLimits
+from cli.bulk.part_files import open_source
 from dynamo_ray.client.bulk_write import Item
 from tests.cli.bulk.loading import loaded
 

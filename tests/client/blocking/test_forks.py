@@ -14,13 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors.ray_cluster import address_lookup, ray_selection
-from dynamo_ray.actors.ray_cluster.ray_selection import (
-    attach_to_ray_of,
-    ensure,
-    is_connected,
-    parents_ray,
-)
+from dynamo_ray.actors.ray_cluster import address_lookup, process_state
+from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
+from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure
 from dynamo_ray.process import forks
 from dynamo_ray.profiles import files
 from dynamo_ray.profiles.files import Profile, save_profile
@@ -128,7 +124,7 @@ def test_fork_is_noticed_without_the_hooks(
     assert is_connected()
 
     def work() -> Any:
-        ray_selection._Forked.address = ""
+        process_state._Forked.address = ""
         with dynamo_ray.connect("carts") as client:
             return client.get(fresh()).value, parents_ray()
 

@@ -1,0 +1,79 @@
+"""Whether this process is connected to Ray, and whether it may connect. Does not load Ray."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+from dynamo_ray.actors.ray_cluster.local_ray import reachable
+from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
+from dynamo_ray.process import forks, green
+
+
+class _Forked:
+    """The Ray address that a forked process has inherited from its parent, if any.
+
+    Such a process must not call Ray: Ray's threads do not survive a fork, so calls would hang.
+    """
+
+    address = ""
+    at_fork = ""
+
+
+def is_connected() -> bool:
+    ray = sys.modules.get("ray")
+    return bool(not _inherited_address() and ray is not None and ray.is_initialized())
+
+
+def parents_ray() -> str:
+    """Return the Ray address that this process's parent was connected to at the fork, or ""."""
+    if not _inherited_address():
+        return ""
+
+    return reachable(_Forked.address)
+
+
+def check_process() -> None:
+    """Raise if Ray would hang in this process, because of a fork or of patched threads."""
+    if green.has_green_threads() and not is_connected():  # `ray.init` would never return
+        raise BadRequestError(
+            "Ray cannot be joined once gevent or eventlet has patched threads; use"
+            " `dynamo_ray.connect` without transport='ray' here, and manage the cluster with the"
+            " `dynamo-ray` command"
+        )
+    if _inherited_address():
+        raise ClusterNotFoundError(
+            "this process cannot use Ray, because it was forked from a process that is connected"
+            " to Ray; start it with multiprocessing.get_context('spawn') instead"
+        )
+
+
+def _inherited_address() -> str:
+    # The hooks below miss a fork before the import of this module, and a fork by uWSGI.
+    if not _Forked.address and forks.has_inherited_ray():
+        _Forked.address = _ray_address()
+    return _Forked.address
+
+
+def _ray_address() -> str:
+    return str(sys.modules["ray"].get_runtime_context().gcs_address)
+
+
+def _before_fork() -> None:
+    _Forked.at_fork = ""
+    with suppress(AttributeError):  # Ray is still being imported
+        if is_connected():
+            _Forked.at_fork = _ray_address()
+
+
+def _after_fork() -> None:
+    _Forked.address = _Forked.address or _Forked.at_fork
+
+
+def wanted_address(ray_address: str | None) -> str:
+    """Return `ray_address`, or else RAY_ADDRESS, or else ""."""
+    return (ray_address or os.environ.get("RAY_ADDRESS") or "").strip()
+
+
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
