@@ -8,17 +8,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from dynamo_ray.process import runtime
+from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.pipeline import Pipeline
 from dynamo_ray.redis.plain_gets import keys_of_gets
 from dynamo_ray.redis.replies import Reply, encode, encode_pieces
-from dynamo_ray.redis.session import Session
-
-if TYPE_CHECKING:
-    from dynamo_ray.redis.server import RedisServer
+from dynamo_ray.redis.server import RedisServer
 
 WORDS_PER_TURN, TURN_S = 1024, 0.01  # of the event loop
 QUICK_INPUT_BYTES = 256  # so little input is run even in a turn that has taken too long
@@ -36,7 +34,7 @@ QUIET_S, LINGER_S = 0.2, 5.0
 _log = logging.getLogger("dynamo_ray.redis")
 
 
-class Connection(asyncio.Protocol):
+class RedisConnection(asyncio.Protocol):
     def __init__(self, server: RedisServer) -> None:
         self._server = server
         self._on_input = server.store.budgets.on_input
@@ -56,7 +54,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(OUTPUT_BYTES)
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-        self.session = Session(self._server, self._server.accepted + 1, f"{host}:{port}")
+        self.session = Dispatcher(self._server, self._server.accepted + 1, f"{host}:{port}")
         self._pipeline = Pipeline(self.session, self)
         self._server.on_connected(self)
 

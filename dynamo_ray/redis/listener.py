@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.ordered import OrderedSet
-from dynamo_ray.redis.connection import Connection
+from dynamo_ray.redis.connection import RedisConnection
 from dynamo_ray.redis.server import RedisServer
 from dynamo_ray.wire.encryption import TLS_BYTE, ServerTls
 from dynamo_ray.wire.flush_scheduler import scheduler_for
@@ -38,7 +38,7 @@ class RedisListener:
         if self._tls.uses_tls or isinstance(self._loop, asyncio.SelectorEventLoop):
             await self._acceptor.open(host, port)
         else:
-            connect = partial(Connection, self._server)
+            connect = partial(RedisConnection, self._server)
             self._builtin = await self._loop.create_server(connect, host, port, backlog=BACKLOG)
             for listening in self._builtin.sockets:
                 _keep_alive(listening)  # accepted sockets inherit it
@@ -94,12 +94,12 @@ class RedisListener:
         task.add_done_callback(on_done)
 
     async def _start(self, accepted: socket.socket) -> None:
-        await self._loop.connect_accepted_socket(partial(Connection, self._server), accepted)
+        await self._loop.connect_accepted_socket(partial(RedisConnection, self._server), accepted)
 
     async def _start_tls(self, accepted: socket.socket) -> None:
         await scheduler_for(self._loop).accepting.turn()
         context, _ = self._tls.next()
-        await TlsTransport(Connection(self._server), context).start(accepted, HANDSHAKE_S)
+        await TlsTransport(RedisConnection(self._server), context).start(accepted, HANDSHAKE_S)
 
 
 def _keep_alive(one: socket.socket) -> None:

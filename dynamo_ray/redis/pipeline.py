@@ -16,13 +16,13 @@ from typing import Protocol
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.plans import Plan, constant, join_all
 from dynamo_ray.redis.commands.table import COMMANDS
+from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.parser import Parser, ProtocolError
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
 from dynamo_ray.redis.replies import Reply
-from dynamo_ray.redis.session import Session
 from dynamo_ray.redis.store import NO_TIME
 
 # A window has at most this many steps. It grows while its replies stay below WINDOW_BYTES.
@@ -49,7 +49,7 @@ class Output(Protocol):
 
 
 class Pipeline:
-    def __init__(self, session: Session, output: Output) -> None:
+    def __init__(self, session: Dispatcher, output: Output) -> None:
         self.parser = Parser(session.server.max_command_bytes)
         self.problem: ProtocolError | None = None
         """Why no further command can be parsed."""

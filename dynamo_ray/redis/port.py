@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.process import runtime
 from dynamo_ray.redis import port_setting
-from dynamo_ray.redis.commands.scripts import has_lua
+from dynamo_ray.redis.commands.script_cache import has_lua
 from dynamo_ray.redis.listener import RedisListener
 from dynamo_ray.redis.lua import workers
 from dynamo_ray.redis.server import RedisServer

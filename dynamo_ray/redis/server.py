@@ -8,6 +8,7 @@ import math
 import resource
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import Protocol
 
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
@@ -15,8 +16,7 @@ from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.cursors import Cursors
 from dynamo_ray.redis.commands.key_count import KeyCount
-from dynamo_ray.redis.commands.scripts import ScriptCache
-from dynamo_ray.redis.connection import Connection
+from dynamo_ray.redis.commands.script_cache import ScriptCache
 from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.plain_gets import PlainGets
 from dynamo_ray.redis.store import Ask, Store
@@ -36,6 +36,22 @@ OUT_OF_BUFFERS = "ERR the server's buffers are full; send less at once, and read
 _log = logging.getLogger("dynamo_ray.redis")
 
 
+class Login(Protocol):
+    is_authenticated: bool
+
+    def description(self) -> str: ...
+
+
+class OpenConnection(Protocol):
+    """A connection (connection.py), as the server uses it."""
+
+    @property
+    def session(self) -> Login: ...
+    def check(self, now: float) -> None: ...
+    def leave(self, finishes_input: bool) -> None: ...
+    def abort(self, reason: str = "", error: str = "") -> None: ...
+
+
 class RedisServer:
     def __init__(
         self, ask: Ask, settings: Settings, passwords: Iterable[str], used_memory: Callable[[], int]
@@ -47,7 +63,7 @@ class RedisServer:
         self.plain_gets = PlainGets(ask, settings.times.timeout_s)
         self.cursors = Cursors()
         self.scripts = ScriptCache()
-        self.connections = OrderedSet[Connection]()
+        self.connections = OrderedSet[OpenConnection]()
         self.max_connections = _connection_limit()
         self.max_command_bytes = max(MAX_COMMAND_BYTES, 2 * settings.limits.value_bytes)
         self.began = runtime.monotonic()
@@ -56,15 +72,15 @@ class RedisServer:
         self.errors: Counter[str] = Counter()
         self.disconnects: Counter[str] = Counter()
         self._passwords = [password.encode() for password in passwords]
-        self._buffered: dict[Connection, int] = {}
+        self._buffered: dict[OpenConnection, int] = {}
         self._buffered_bytes = 0
-        self._unchecked: list[Connection] = []
+        self._unchecked: list[OpenConnection] = []
         self._warned_at = -math.inf
 
     def is_password(self, given: bytes) -> bool:
         return any(hmac.compare_digest(given, password) for password in self._passwords)
 
-    def on_connected(self, connection: Connection) -> None:
+    def on_connected(self, connection: OpenConnection) -> None:
         self.accepted += 1
         self.connections.add(connection)
         if len(self.connections) > self.max_connections:
@@ -80,11 +96,11 @@ class RedisServer:
                     self.max_connections,
                 )
 
-    def on_disconnected(self, connection: Connection) -> None:
+    def on_disconnected(self, connection: OpenConnection) -> None:
         self.connections.discard(connection)
         self._buffered_bytes -= self._buffered.pop(connection, 0)
 
-    def on_memory(self, connection: Connection, size: int) -> None:
+    def on_memory(self, connection: OpenConnection, size: int) -> None:
         """Record what a connection buffers, and close connections if the total is too much."""
         self._buffered_bytes += size - self._buffered.pop(connection, 0)
         if size:
@@ -92,7 +108,7 @@ class RedisServer:
         while self._buffered_bytes > MAX_BUFFERED_BYTES:
             max(self._buffered, key=self._eviction_rank).abort("memory", OUT_OF_BUFFERS)
 
-    def _eviction_rank(self, connection: Connection) -> tuple[bool, int]:
+    def _eviction_rank(self, connection: OpenConnection) -> tuple[bool, int]:
         """Rank connections without a password first, and then those that buffer most."""
         return not connection.session.is_authenticated, self._buffered[connection]
 

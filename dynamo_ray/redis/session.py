@@ -1,32 +1,56 @@
-"""The state of one client, and the dispatch of its commands."""
+"""The state of one client: its login, its options and its transaction."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.commands import refusals
-from dynamo_ray.redis.commands.arguments import wrong_arity
-from dynamo_ray.redis.commands.plans import Plan, constant
-from dynamo_ray.redis.commands.table import COMMANDS, Command, Role
-from dynamo_ray.redis.commands.transactions import Transaction, Watch
+from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
+from dynamo_ray.redis.commands.plans import Plan
 from dynamo_ray.redis.logic.budget import Budget
-from dynamo_ray.redis.logic.cell import CommandError, Refusal, size_problem
-from dynamo_ray.redis.logic.jobs import Step, Words
-from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own
-from dynamo_ray.redis.parser import TOO_LARGE
-from dynamo_ray.redis.replies import Reply
+from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.jobs import Words
+from dynamo_ray.redis.replies import Reply, Status
 
 if TYPE_CHECKING:
     from dynamo_ray.redis.server import RedisServer
 
-NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the password."
-BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
-WITHOUT_DATABASE = BEFORE_AUTH | {"select", "ping", "echo", "client", "command", "info"}
-STEP, PLAN = Role.STEP, Role.PLAN
+QUEUED = Status(b"QUEUED")
+STEP_OVERHEAD = 256  # the memory of a command's plan
+
+
+class Watch(NamedTuple):
+    key: bytes | None
+    """None if the client has tried to watch several keys."""
+    revision: int | None = None
+    """None if WATCH has failed. The client may not have noticed, so EXEC must fail too."""
+
+
+class Transaction:
+    """The commands that a connection has queued since MULTI."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.queued: list[Callable[[], Plan]] = []
+        self.size = 0
+        self.has_failed = False
+        self._max_bytes = max_bytes
+
+    def add(self, plan: Callable[[], Plan], words: Words) -> Reply:
+        if self.has_failed:
+            return QUEUED
+        self.size += sum(map(len, words)) + WORD_OVERHEAD * len(words) + STEP_OVERHEAD
+        if self.size > self._max_bytes:
+            raise CommandError(
+                f"ERR a transaction holds up to {self._max_bytes >> 20} MiB; split it, or use a"
+                " pipeline without MULTI"
+            )
+        self.queued.append(plan)
+        return QUEUED
+
+    def fail(self) -> None:
+        self.queued, self.size, self.has_failed = [], 0, True
 
 
 class Session:
@@ -55,93 +79,18 @@ class Session:
         self.muted_replies: float = 0
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
 
-    def wall_s(self) -> float:
-        return runtime.wall_s()
-
     def mute(self, mode: bytes) -> None:
         """Apply CLIENT REPLY. The count includes the reply to that command."""
         if mode != b"SKIP" or self.muted_replies < math.inf:
             self.muted_replies = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}[mode]
 
-    def may_overlap(self, words: Words) -> bool:
-        """Return whether a command may begin while earlier commands on keys are in flight."""
-        command = COMMANDS.get(words[0].upper())
-        # Scripts, which name no keys in the table, and LCS run one by one, because they are slow.
-        is_quick = command is not None and command.is_on_keys and command.name != "lcs"
-        return is_quick and self.transaction is None
-
-    def execute(self, words: Words) -> Reply:
-        """Begin a command. Return its reply, its Plan, or a coroutine that returns either."""
-        command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
-        try:
-            is_ready = self.is_authenticated and self.has_database
-            if command is None or not command.accepts(words) or not is_ready:
-                command = self._checked(command, words)
-            self.server.commands[command.name] += 1
-            if self.transaction is not None and command.role is not Role.CONTROL:
-                return self._queue(self.transaction, command, words)
-            if command.role is STEP:
-                return Plan((Step(words[1], command.function, words, command.writes),))
-            if command.prepare is not None and (first := command.prepare(self, words)):
-                return self._after(first, command, words)
-            return command.function(self, words)
-        except CommandError as error:
-            # As in Redis, a nested MULTI leaves the transaction intact.
-            is_nested = command and command.role is Role.CONTROL and command.accepts(words)
-            if self.transaction is not None and not is_nested:
-                self.transaction.fail()
-            return error.with_traceback(None)
-
-    async def _after(
-        self, first: Callable[[], Awaitable[None]], command: Command, words: Words
-    ) -> Reply:
-        await first()
-        return command.function(self, words)
-
-    def _checked(self, command: Command | None, words: Words) -> Command:
-        if not self.is_authenticated and (command is None or command.name not in BEFORE_AUTH):
-            raise CommandError(NO_AUTH)
-        if words is TOO_LARGE:
-            raise CommandError(
-                f"ERR the command exceeds {self.server.max_command_bytes >> 20} MiB; send fewer"
-                f" keys, and values of up to {self.limits.value_bytes} bytes (limits.value_bytes)"
-            )
-        if command is None:
-            raise refusals.unknown(words)
-        if not command.accepts(words):
-            raise wrong_arity(command.name)
-        if not self.has_database and command.name not in WITHOUT_DATABASE:
-            raise CommandError(refusals.WRONG_DATABASE)
-        return command
-
-    def _queue(self, transaction: Transaction, command: Command, words: Words) -> Reply:
-        is_mute = command.name == "client" and words[1].upper() == b"REPLY"
-        if command.role is Role.ALONE or is_mute:
-            raise CommandError(
-                f"ERR {command.name.upper()} cannot be part of a transaction here; send it before"
-                " MULTI or after EXEC"
-            )
-        if command.name == "select" and words[1] != b"0":
-            raise CommandError(refusals.ONE_DATABASE)
-        if command.role is STEP and command.writes:
-            if problem := size_problem(self.limits, words[1], max(map(len, words))):
-                raise Refusal(problem)
-            if is_own(words[1]):
-                raise Refusal(PROTECTED)
-        return transaction.add(partial(self._plan, command, words), words)
-
-    def _plan(self, command: Command, words: Words) -> Plan:
-        if command.role is STEP:
-            return Plan((Step(words[1], command.function, words, command.writes),))
-        if command.role is PLAN:
-            plan: Plan | CommandError = self._call(command, words)
-            if isinstance(plan, Refusal):
-                raise plan
-            return constant(plan) if isinstance(plan, CommandError) else plan
-        return Plan((), lambda _: self._call(command, words))
-
-    def _call(self, command: Command, words: Words) -> Reply:
-        try:
-            return command.function(self, words)
-        except CommandError as error:
-            return error.with_traceback(None)
+    def description(self) -> str:
+        """Return the line about this client in CLIENT LIST."""
+        queued = -1 if self.transaction is None else len(self.transaction.queued)
+        return (
+            f"id={self.number} addr={self.address} name={self.name.decode()}"
+            f" age={int(runtime.monotonic() - self.began)} flags={'N' if queued < 0 else 'x'} db=0"
+            f" sub=0 psub=0 multi={queued} user=default resp={self.protocol}"
+            f" lib-name={self.lib_info.get(b'LIB-NAME', b'').decode()}"
+            f" lib-ver={self.lib_info.get(b'LIB-VER', b'').decode()}\n"
+        )

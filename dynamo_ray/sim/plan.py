@@ -14,7 +14,6 @@ from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
-from dynamo_ray.crdt.logic import policy
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
@@ -103,8 +102,8 @@ class Plan:
     burst_share: float = 0.0
     """How often a client of shared values makes several calls at once, which it can combine."""
     siblings: int = Limits().siblings
-    compaction_period: int = policy.COMPACTION_PERIOD
-    small_bytes: int = policy.SMALL_BYTES
+    compaction_period: int | None = None
+    small_bytes: int | None = None
     first_seen_clients: int = 0
     first_seen_damage: bool = False
     """If True, a client deletes or garbles one of the exact keys of a `first_seen` set."""
@@ -175,7 +174,7 @@ def draw_plan(world: World) -> Plan:
     plan = replace(plan, leases=plan.native and world.stream("leases").random() < 0.7)
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
-        plan = _with_exact_keys(plan, exact)
+        plan = with_exact_keys(plan, exact)
         redis = world.stream("redis")
         if redis.random() < REDIS_SHARE:
             plan = replace(plan, redis_clients=redis.randint(2, 5))
@@ -201,48 +200,7 @@ def draw_plan(world: World) -> Plan:
     return plan
 
 
-def draw_shared_plan(world: World) -> Plan:
-    """Return the seed's plan with clients of shared values in place of all other clients."""
-    plan, rng = draw_plan(world), world.stream("shared")
-    if not plan.changes and rng.random() < 0.25:
-        plan = _with_membership_changes(plan, rng)
-    if not plan.reaps and rng.random() < 0.15:
-        plan = _with_tombstone_removal(plan, rng)
-    return replace(
-        plan,
-        clients=0,
-        exact_clients=0,
-        redis_clients=0,
-        prefix_clients=0,
-        shared_clients=rng.randint(2, 3),
-        shared_kinds=tuple(rng.sample(("set", "set", "dict", "dict", "flag"), rng.randint(1, 2))),
-        operations=min(plan.operations, 18),
-        sibling_bytes=Limits().sibling_bytes,
-        # Short runs would otherwise never reach the limit, fold an addition, or skip a fold.
-        siblings=rng.choice((3, 6, Limits().siblings)),
-        compaction_period=rng.choice((3, 7, policy.COMPACTION_PERIOD)),
-        small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
-        burst_share=rng.choice((0.0, 0.2, 0.4)),
-        faults=plan.faults | {"point"},
-    )
-
-
-def draw_first_seen_plan(world: World) -> Plan:
-    """Return the seed's plan with clients of `first_seen`, and one client of exact keys."""
-    plan, rng = draw_plan(world), world.stream("first seen")
-    return replace(
-        plan,
-        clients=0,
-        exact_clients=1,  # which also enables the faults and final checks of exact keys
-        redis_clients=0,
-        prefix_clients=0,
-        first_seen_clients=rng.randint(2, 4),
-        first_seen_damage=rng.random() < 0.2,
-        operations=min(plan.operations, 8),
-    )
-
-
-def _with_exact_keys(plan: Plan, rng: Random) -> Plan:
+def with_exact_keys(plan: Plan, rng: Random) -> Plan:
     return replace(
         plan,
         exact_clients=rng.randint(1, 4),
@@ -301,13 +259,13 @@ def _random_base_plan(rng: Random) -> Plan:
         sync_s=rng.choice((0.2, 1.0)),
     )
     if rng.random() < 0.25:
-        plan = _with_tombstone_removal(plan, rng)
+        plan = with_tombstone_removal(plan, rng)
     if rng.random() < 0.25:
         plan = replace(plan, repair_s=rng.choice((0.2, 1.0, 4.0)))
-    return _with_membership_changes(plan, rng) if rng.random() < 0.25 else plan
+    return with_membership_changes(plan, rng) if rng.random() < 0.25 else plan
 
 
-def _with_membership_changes(plan: Plan, rng: Random) -> Plan:
+def with_membership_changes(plan: Plan, rng: Random) -> Plan:
     changes = {name for name in CHANGES if rng.random() < 0.5} or {"join"}
     return replace(
         plan,
@@ -318,7 +276,7 @@ def _with_membership_changes(plan: Plan, rng: Random) -> Plan:
     )
 
 
-def _with_tombstone_removal(plan: Plan, rng: Random) -> Plan:
+def with_tombstone_removal(plan: Plan, rng: Random) -> Plan:
     return replace(
         plan,
         operations=plan.operations * 2,

@@ -9,16 +9,14 @@ The same seed always produces exactly the same run.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from traceback import format_exception
 from types import TracebackType
 from typing import Any, Self
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.crdt.sim.clients import SharedWorkload
-from dynamo_ray.crdt.sim.history import NO_CALLS, SharedCounts, counts_of
-from dynamo_ray.first_seen.sim.clients import FirstSeenWorkload
-from dynamo_ray.redis.sim.clients import RedisWorkload
+from dynamo_ray.sim.add_ons import NO_CALLS, PLANS, AddOns, SharedCounts
 from dynamo_ray.sim.checkers.history import OK, History, Read
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
@@ -34,7 +32,7 @@ from dynamo_ray.sim.faults.schedule import (
     draw_upgrade,
 )
 from dynamo_ray.sim.ladder import draw_ladder
-from dynamo_ray.sim.plan import Plan, draw_first_seen_plan, draw_plan, draw_shared_plan
+from dynamo_ray.sim.plan import Plan, draw_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.clients import Worker
@@ -93,6 +91,8 @@ class Result:
 class Run:
     """A context manager for one simulated run, which tests can execute step by step."""
 
+    exact_workload = ExactWorkload
+
     def __init__(
         self,
         seed: int,
@@ -117,18 +117,17 @@ class Run:
             self.cluster.trace = []
         self.workload = Workload(plan, self.keys)
         self.history.styles.update(self.workload.styles)
-        self.exact = ExactWorkload(self.cluster)
-        self.redis = RedisWorkload(self.cluster, self.exact)
+        self.exact = self.exact_workload(self.cluster)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
-        self.shared = SharedWorkload(self.cluster)
-        self.first_seen = FirstSeenWorkload(self.cluster, self.exact.history)
-        self.keys = [*self.shared.keys, *self.keys]
+        self.add_ons = AddOns(self.cluster, self.exact)
+        self.keys = [*self.add_ons.ordinary_keys, *self.keys]
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
-        self._running = self.cluster.running()
+        self._running = ExitStack()
 
     def __enter__(self) -> Self:
-        self._running.__enter__()
+        self._running.enter_context(self.cluster.running())
+        self._running.enter_context(self.add_ons.configured())
         return self
 
     def __exit__(
@@ -150,12 +149,11 @@ class Run:
             self.clients.append(client)
             client.start(self.workload.run(client))
         self.exact.begin()
-        self.redis.begin()
+        for add_on in self.add_ons.all:
+            add_on.begin()
         self.prefixes.begin()
-        self.shared.begin()
-        self.first_seen.begin()
-        clients = [*self.clients, *self.exact.clients, *self.redis.clients, *self.prefixes.clients]
-        clients += [*self.shared.clients, *self.first_seen.clients]
+        clients = [*self.clients, *self.exact.clients, *self.prefixes.clients]
+        clients += [one for add_on in self.add_ons.all for one in add_on.clients]
         limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
             self._violation("calm", "a client did not finish its workload within the time limit")
@@ -174,9 +172,10 @@ class Run:
         run(plan.suspect_s + 4 * plan.tick_s)
         cluster.run(SETTLE_S_MAX, cluster.is_connected)
         quiet = self._until_quiet() and quiet
-        if self.shared.clients:
-            self.shared.final_check()
-            quiet = self._until_quiet() and quiet
+        for add_on in self.add_ons.on_ordinary_keys:
+            if add_on.clients:
+                add_on.final_check()
+                quiet = self._until_quiet() and quiet
         if plan.reaps:
             times = cluster.settings.times
             run(times.grace_s + times.max_message_lifetime_s + 1)
@@ -193,9 +192,9 @@ class Run:
         self.history.has_settled = quiet
         self._collect()
         self.exact.final_check()
-        self.redis.final_check()
+        for add_on in self.add_ons.on_exact_keys:
+            add_on.final_check()
         self.prefixes.final_check()
-        self.first_seen.final_check()
 
     def _read_all(self, name: str) -> bool:
         """Read every key from all its owners. Return whether that worked and the cluster idles."""
@@ -214,7 +213,7 @@ class Run:
             self._violation("error", text)
         self.world.problems.clear()
         verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
-        verdicts += self.redis.verdicts() + self.shared.verdicts() + self.first_seen.verdicts()
+        verdicts += tuple(one for add_on in self.add_ons.all for one in add_on.verdicts())
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -228,12 +227,13 @@ class Run:
             tuple(f"{at / SECOND:.6f} s {fault}" for at, fault in self.nemesis.injected),
             self.plan,
             self.exact.history.counts,
-            counts_of(self.history, self.shared.calls),
+            self.add_ons.counts(),
         )
 
     def _diagram(self) -> str:
         wrong, cluster = self.exact.history.wrong, self.cluster
-        clients = self.exact.clients if wrong else [*self.clients, *self.shared.clients]
+        others = [one for add_on in self.add_ons.on_ordinary_keys for one in add_on.clients]
+        clients = self.exact.clients if wrong else [*self.clients, *others]
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
         notes = [(at, f"{fault.kind} {fault.host}") for at, fault in self.nemesis.injected]
         names = [host.name for host in hosts]
@@ -306,12 +306,12 @@ def run_seed(
 
 def run_shared_seed(seed: int, **changes: Any) -> Result:
     """Run the seed's cluster and faults with clients of shared values only. See `run_seed`."""
-    return run_seed(seed, draw_shared_plan(World(seed)), **changes)
+    return run_seed(seed, PLANS["shared"](World(seed)), **changes)
 
 
 def run_first_seen_seed(seed: int, **changes: Any) -> Result:
     """Run the seed's cluster and faults with clients of `first_seen`. See `run_seed`."""
-    return run_seed(seed, draw_first_seen_plan(World(seed)), **changes)
+    return run_seed(seed, PLANS["first_seen"](World(seed)), **changes)
 
 
 def _run(seed: int, plan: Plan | None, tape: Sequence[Fault] | None, trace: bool) -> Result:

@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray.redis import connection as connections
 from dynamo_ray.redis import server as servers
 from dynamo_ray.redis.commands.plans import Plan
-from dynamo_ray.redis.session import Session
+from dynamo_ray.redis.dispatch import Dispatcher
 from tests.redis.harness import request, serving
 from tests.support.loopback import in_both_ways, run, run_for_real, until
 
@@ -442,7 +442,7 @@ def test_a_lost_connection_ends_its_listing_but_not_its_flush(tmp_path):
 
 @pytest.mark.parametrize("commands", [b"GET bug\n", b"GET bug\nGET k\n", b"GET k\nECHO bug\n"])
 def test_an_internal_error_never_shifts_the_replies(tmp_path, monkeypatch, caplog, commands):
-    execute = Session.execute
+    execute = Dispatcher.execute
 
     def with_bug(session, words):
         if words == [b"GET", b"bug"]:
@@ -457,7 +457,7 @@ def test_an_internal_error_never_shifts_the_replies(tmp_path, monkeypatch, caplo
             client.writer.write(b"PING\n")
             assert b"PONG" not in await asyncio.wait_for(client.reader.read(), 5)
 
-    monkeypatch.setattr(Session, "execute", with_bug)
+    monkeypatch.setattr(Dispatcher, "execute", with_bug)
     run(scenario())
     assert "ZeroDivisionError" in caplog.text
     caplog.clear()

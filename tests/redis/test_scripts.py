@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.redis.commands import scripts
+from dynamo_ray.redis.commands import script_cache
 from dynamo_ray.redis.commands.scripts import ScriptCache
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
@@ -238,7 +238,7 @@ def test_script_cannot_change_what_other_scripts_see(evaluate, source):
 
 
 def test_cache_evicts_the_least_recently_used_script(monkeypatch):
-    monkeypatch.setattr(scripts, "MAX_SCRIPTS", 3)
+    monkeypatch.setattr(script_cache, "MAX_SCRIPTS", 3)
     cache = ScriptCache()
     used, unused = (cache.load(b"return '%b'" % name, new_budget()) for name in (b"u", b"un"))
     for n in range(10):
@@ -248,6 +248,6 @@ def test_cache_evicts_the_least_recently_used_script(monkeypatch):
 
 
 def test_without_lupa_the_error_says_what_to_install(monkeypatch):
-    monkeypatch.setattr(scripts, "find_spec", lambda name: None)
+    monkeypatch.setattr(script_cache, "find_spec", lambda name: None)
     with pytest.raises(CommandError, match="pip install lupa"):
         ScriptCache().load(b"return 1", new_budget())

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dynamo_ray.errors import DynamoError
@@ -19,6 +20,8 @@ from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
 from dynamo_ray.first_seen.logic.log import DAMAGED
 from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.plan import Plan, draw_plan
+from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.clients import Worker
 
 if TYPE_CHECKING:
@@ -156,3 +159,18 @@ class FirstSeenWorkload:
         for server in (*(host.server for host in cluster.coordinators), *cluster.embedded):
             if server is not None:
                 server.add_ons.first_seen.cache = LogCache(cluster.settings.limits.value_bytes)
+
+
+def draw_first_seen_plan(world: World) -> Plan:
+    """Return the seed's plan with clients of `first_seen`, and one client of exact keys."""
+    plan, rng = draw_plan(world), world.stream("first seen")
+    return replace(
+        plan,
+        clients=0,
+        exact_clients=1,  # which also enables the faults and final checks of exact keys
+        redis_clients=0,
+        prefix_clients=0,
+        first_seen_clients=rng.randint(2, 4),
+        first_seen_damage=rng.random() < 0.2,
+        operations=min(plan.operations, 8),
+    )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import SYNTAX, integer, unknown_subcommand, wrong_arity
 from dynamo_ray.redis.commands.introspection import REDIS_VERSION
 from dynamo_ray.redis.commands.refusals import ONE_DATABASE, unsupported
@@ -113,10 +112,10 @@ def client(session: Session, words: Words) -> Reply:
         case [b"GETNAME"]:
             return session.name or None
         case [b"INFO"]:
-            return Text(_description(session))
+            return Text(session.description())
         case [b"LIST"]:
             session.budget.check_slow()
-            return Text("".join(_description(one.session) for one in session.server.connections))
+            return Text("".join(one.session.description() for one in session.server.connections))
         case [b"SETNAME", _]:
             session.name = _name(words[2])
         case [b"SETINFO", b"LIB-NAME" | b"LIB-VER" as attribute, _]:
@@ -130,14 +129,3 @@ def client(session: Session, words: Words) -> Reply:
         case _:
             raise unknown_subcommand(words, "ID, GETNAME, SETNAME, SETINFO, INFO, LIST or REPLY")
     return OK
-
-
-def _description(session: Session) -> str:
-    queued = -1 if session.transaction is None else len(session.transaction.queued)
-    return (
-        f"id={session.number} addr={session.address} name={session.name.decode()}"
-        f" age={int(runtime.monotonic() - session.began)} flags={'N' if queued < 0 else 'x'} db=0"
-        f" sub=0 psub=0 multi={queued} user=default resp={session.protocol}"
-        f" lib-name={session.lib_info.get(b'LIB-NAME', b'').decode()}"
-        f" lib-ver={session.lib_info.get(b'LIB-VER', b'').decode()}\n"
-    )

@@ -14,10 +14,9 @@ from dynamo_ray.redis.commands.plans import Plan
 from dynamo_ray.redis.commands.refusals import unsupported
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.jobs import Step, Words
-from dynamo_ray.redis.replies import Reply, Status, Text
+from dynamo_ray.redis.replies import Reply, Text
 
 if TYPE_CHECKING:
-    from dynamo_ray.redis.commands.table import Command
     from dynamo_ray.redis.server import RedisServer
     from dynamo_ray.redis.session import Session
 
@@ -141,51 +140,12 @@ def config(session: Session, words: Words) -> Reply:
     }
 
 
-def command(session: Session, words: Words) -> Reply:
-    from dynamo_ray.redis.commands.table import COMMANDS  # the table imports this module
-
-    session.budget.check_slow()
-    names = [word.upper() for word in words[1:]]
-    match names:
-        case [] | [b"INFO"]:
-            return [_described(one) for one in COMMANDS.values()]
-        case [b"INFO", *wanted]:
-            known = {name: _described(COMMANDS[name]) for name in COMMANDS.keys() & wanted}
-            return [known.get(name) for name in wanted]
-        case [b"COUNT"]:
-            return len(COMMANDS)
-        case [b"LIST"]:
-            return [one.name for one in COMMANDS.values()]
-        case [b"GETKEYS", name, *_]:
-            return _keys(COMMANDS.get(name), words[2:])
-    # If COMMAND DOCS fails, redis-cli uses its own help texts.
-    raise unknown_subcommand(words, "COUNT, GETKEYS, INFO or LIST")
-
-
-def _described(one: Command) -> list[Reply]:
-    flags = [Status(b"write" if one.writes else b"readonly")] if one.writes or one.keys[0] else []
-    return [one.name, one.arity, flags, *one.keys, [], [], [], []]
-
-
-def _keys(one: Command | None, words: Words) -> list[bytes]:
-    if one is None:
-        raise CommandError("ERR Invalid command specified")
-    if not one.accepts(words):
-        raise CommandError("ERR Invalid number of arguments specified for command")
-    if one.name.startswith("eval"):
-        return list(words[3 : 3 + max(0, integer(words[2]))])
-    first, last, step = one.keys
-    if not first:
-        raise CommandError("ERR The command has no key arguments")
-    return list(words[first : last + 1 or None : step])
-
-
 def role(session: Session, words: Words) -> Reply:
     return ["master", 0, []]
 
 
 def time(session: Session, words: Words) -> list[bytes]:
-    return [b"%d" % part for part in divmod(int(session.wall_s() * 1_000_000), 1_000_000)]
+    return [b"%d" % part for part in divmod(int(runtime.wall_s() * 1_000_000), 1_000_000)]
 
 
 def wait(session: Session, words: Words) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.redis.commands import (
     bits,
@@ -19,8 +19,14 @@ from dynamo_ray.redis.commands import (
     strings,
     transactions,
 )
+from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.commands.plans import Join
+from dynamo_ray.redis.logic.cell import CommandError
 from dynamo_ray.redis.logic.jobs import StepFunction, Words
+from dynamo_ray.redis.replies import Reply, Status
+
+if TYPE_CHECKING:  # the processes that run scripts load the commands, but not the server
+    from dynamo_ray.redis.session import Session
 
 NO_KEYS, ONE_KEY, TWO_KEYS, ALL_KEYS, PAIRS = (
     (0, 0, 0),
@@ -51,7 +57,7 @@ class Command(NamedTuple):
     writes: bool = READS
     keys: tuple[int, int, int] = NO_KEYS
     """The positions of the first and the last key, and the distance between keys."""
-    prepare: Callable[[Any, Words], Callable[[], Awaitable[None]] | None] | None = None
+    prepare: Callable[[Session, Words], Callable[[], Awaitable[None]] | None] | None = None
     """Given the session and the words, it may return work to await first. MULTI skips that."""
 
     @property
@@ -75,6 +81,44 @@ def _each(name: str, writes: bool, function: StepFunction, combine: Join) -> Com
 def _evalsha(name: str, writes: bool) -> Command:
     plan = partial(scripts.evalsha, writes)
     return Command(name, -3, Role.PLAN, plan, writes, prepare=scripts.prepare_evalsha)
+
+
+def _command(session: Session, words: Words) -> Reply:
+    """Answer COMMAND, which describes this table."""
+    session.budget.check_slow()
+    names = [word.upper() for word in words[1:]]
+    match names:
+        case [] | [b"INFO"]:
+            return [_described(one) for one in COMMANDS.values()]
+        case [b"INFO", *wanted]:
+            known = {name: _described(COMMANDS[name]) for name in COMMANDS.keys() & wanted}
+            return [known.get(name) for name in wanted]
+        case [b"COUNT"]:
+            return len(COMMANDS)
+        case [b"LIST"]:
+            return [one.name for one in COMMANDS.values()]
+        case [b"GETKEYS", name, *_]:
+            return _keys(COMMANDS.get(name), words[2:])
+    # If COMMAND DOCS fails, redis-cli uses its own help texts.
+    raise unknown_subcommand(words, "COUNT, GETKEYS, INFO or LIST")
+
+
+def _described(one: Command) -> list[Reply]:
+    flags = [Status(b"write" if one.writes else b"readonly")] if one.writes or one.keys[0] else []
+    return [one.name, one.arity, flags, *one.keys, [], [], [], []]
+
+
+def _keys(one: Command | None, words: Words) -> list[bytes]:
+    if one is None:
+        raise CommandError("ERR Invalid command specified")
+    if not one.accepts(words):
+        raise CommandError("ERR Invalid number of arguments specified for command")
+    if one.name.startswith("eval"):
+        return list(words[3 : 3 + max(0, integer(words[2]))])
+    first, last, step = one.keys
+    if not first:
+        raise CommandError("ERR The command has no key arguments")
+    return list(words[first : last + 1 or None : step])
 
 
 _TABLE = (
@@ -148,7 +192,7 @@ _TABLE = (
     Command("echo", 2, Role.LOCAL, clients.echo),
     Command("quit", -1, Role.CONTROL, clients.quit_),
     Command("reset", 1, Role.CONTROL, clients.reset),
-    Command("command", -1, Role.LOCAL, introspection.command),
+    Command("command", -1, Role.LOCAL, _command),
     Command("config", -2, Role.LOCAL, introspection.config),
     Command("info", -1, Role.LOCAL, introspection.info, prepare=introspection.prepare_info),
     Command("role", 1, Role.LOCAL, introspection.role),

@@ -7,58 +7,20 @@ of the key and all changes are a single conditional write.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
 from dynamo_ray.redis.commands.plans import Plan, join_all
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError, Refusal
 from dynamo_ray.redis.logic.jobs import Step, Words, run_steps
-from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply, Status
+from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply
+from dynamo_ray.redis.session import Session, Transaction, Watch
 
-if TYPE_CHECKING:
-    from dynamo_ray.redis.session import Session
-
-QUEUED = Status(b"QUEUED")
-STEP_OVERHEAD = 256  # the memory of a command's plan
 ONE_KEY = (
     "a transaction with WATCH may use only the one watched key, because keys cannot change"
     " together; keep the data in one value"
 )
-
-
-class Watch(NamedTuple):
-    key: bytes | None
-    """None if the client has tried to watch several keys."""
-    revision: int | None = None
-    """None if WATCH has failed. The client may not have noticed, so EXEC must fail too."""
-
-
-class Transaction:
-    """The commands that a connection has queued since MULTI."""
-
-    def __init__(self, max_bytes: int) -> None:
-        self.queued: list[Callable[[], Plan]] = []
-        self.size = 0
-        self.has_failed = False
-        self._max_bytes = max_bytes
-
-    def add(self, plan: Callable[[], Plan], words: Words) -> Reply:
-        if self.has_failed:
-            return QUEUED
-        self.size += sum(map(len, words)) + WORD_OVERHEAD * len(words) + STEP_OVERHEAD
-        if self.size > self._max_bytes:
-            raise CommandError(
-                f"ERR a transaction holds up to {self._max_bytes >> 20} MiB; split it, or use a"
-                " pipeline without MULTI"
-            )
-        self.queued.append(plan)
-        return QUEUED
-
-    def fail(self) -> None:
-        self.queued, self.size, self.has_failed = [], 0, True
 
 
 def multi(session: Session, words: Words) -> Reply:

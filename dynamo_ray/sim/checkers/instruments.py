@@ -20,7 +20,6 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import MintedRow, Replica
-from dynamo_ray.crdt.logic import policy
 from dynamo_ray.native import compiled_node
 from dynamo_ray.process import runtime
 from dynamo_ray.server import feature_levels
@@ -86,7 +85,6 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         yield module, {"DELTA_THRESHOLD": 0}
     yield gc, {"ID_RETENTION_MS": plan.tombstone_ms}
     yield locality, {"BUSY_RATE": plan.busy_rate}
-    yield policy, {"COMPACTION_PERIOD": plan.compaction_period, "SMALL_BYTES": plan.small_bytes}
 
     def has_fast_path() -> bool:
         return plan.native and cluster.current_level() == LATEST

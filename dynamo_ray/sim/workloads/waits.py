@@ -14,7 +14,6 @@ from traceback import format_exception
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, End, Kind
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.redis.sim.clients import RedisWorkload
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan, draw_plan
@@ -158,10 +157,7 @@ class WaitingWorkload(ExactWorkload):
 
 
 class WaitingRun(Run):
-    def __init__(self, seed: int, plan: Plan) -> None:
-        super().__init__(seed, plan)
-        self.exact = WaitingWorkload(self.cluster)
-        self.redis = RedisWorkload(self.cluster, self.exact)
+    exact_workload = WaitingWorkload
 
 
 def waiting_plan(seed: int) -> Plan:

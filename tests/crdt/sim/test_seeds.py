@@ -89,7 +89,7 @@ def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
         run.work()
         run.calm()
         assert run.result().ok
-    for call in run.shared.calls:
+    for call in run.add_ons.shared.calls:
         if call.outcome == OK and applies(call):
             corrupt(call)
-    assert dict(check_shared(run.history, run.shared.calls, ()))[checker]
+    assert dict(check_shared(run.history, run.add_ons.shared.calls, ()))[checker]

@@ -1,0 +1,109 @@
+"""Checks a client's commands, and begins them or adds them to its transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from dynamo_ray.redis.commands import refusals
+from dynamo_ray.redis.commands.arguments import wrong_arity
+from dynamo_ray.redis.commands.plans import Plan, constant
+from dynamo_ray.redis.commands.table import COMMANDS, Command, Role
+from dynamo_ray.redis.logic.cell import CommandError, Refusal, size_problem
+from dynamo_ray.redis.logic.jobs import Step, Words
+from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own
+from dynamo_ray.redis.parser import TOO_LARGE
+from dynamo_ray.redis.replies import Reply
+from dynamo_ray.redis.session import Session, Transaction
+
+NO_AUTH = "NOAUTH Authentication required. Use the cluster's client token as the password."
+BEFORE_AUTH = frozenset({"auth", "hello", "quit", "reset"})
+WITHOUT_DATABASE = BEFORE_AUTH | {"select", "ping", "echo", "client", "command", "info"}
+STEP, PLAN = Role.STEP, Role.PLAN
+
+
+class Dispatcher(Session):
+    """A session that can run commands. The commands themselves see only the Session."""
+
+    def may_overlap(self, words: Words) -> bool:
+        """Return whether a command may begin while earlier commands on keys are in flight."""
+        command = COMMANDS.get(words[0].upper())
+        # Scripts, which name no keys in the table, and LCS run one by one, because they are slow.
+        is_quick = command is not None and command.is_on_keys and command.name != "lcs"
+        return is_quick and self.transaction is None
+
+    def execute(self, words: Words) -> Reply:
+        """Begin a command. Return its reply, its Plan, or a coroutine that returns either."""
+        command = COMMANDS.get(words[0]) or COMMANDS.get(words[0].upper())
+        try:
+            is_ready = self.is_authenticated and self.has_database
+            if command is None or not command.accepts(words) or not is_ready:
+                command = self._checked(command, words)
+            self.server.commands[command.name] += 1
+            if self.transaction is not None and command.role is not Role.CONTROL:
+                return self._queue(self.transaction, command, words)
+            if command.role is STEP:
+                return Plan((Step(words[1], command.function, words, command.writes),))
+            if command.prepare is not None and (first := command.prepare(self, words)):
+                return self._after(first, command, words)
+            return command.function(self, words)
+        except CommandError as error:
+            # As in Redis, a nested MULTI leaves the transaction intact.
+            is_nested = command and command.role is Role.CONTROL and command.accepts(words)
+            if self.transaction is not None and not is_nested:
+                self.transaction.fail()
+            return error.with_traceback(None)
+
+    async def _after(
+        self, first: Callable[[], Awaitable[None]], command: Command, words: Words
+    ) -> Reply:
+        await first()
+        return command.function(self, words)
+
+    def _checked(self, command: Command | None, words: Words) -> Command:
+        if not self.is_authenticated and (command is None or command.name not in BEFORE_AUTH):
+            raise CommandError(NO_AUTH)
+        if words is TOO_LARGE:
+            raise CommandError(
+                f"ERR the command exceeds {self.server.max_command_bytes >> 20} MiB; send fewer"
+                f" keys, and values of up to {self.limits.value_bytes} bytes (limits.value_bytes)"
+            )
+        if command is None:
+            raise refusals.unknown(words)
+        if not command.accepts(words):
+            raise wrong_arity(command.name)
+        if not self.has_database and command.name not in WITHOUT_DATABASE:
+            raise CommandError(refusals.WRONG_DATABASE)
+        return command
+
+    def _queue(self, transaction: Transaction, command: Command, words: Words) -> Reply:
+        is_mute = command.name == "client" and words[1].upper() == b"REPLY"
+        if command.role is Role.ALONE or is_mute:
+            raise CommandError(
+                f"ERR {command.name.upper()} cannot be part of a transaction here; send it before"
+                " MULTI or after EXEC"
+            )
+        if command.name == "select" and words[1] != b"0":
+            raise CommandError(refusals.ONE_DATABASE)
+        if command.role is STEP and command.writes:
+            if problem := size_problem(self.limits, words[1], max(map(len, words))):
+                raise Refusal(problem)
+            if is_own(words[1]):
+                raise Refusal(PROTECTED)
+        return transaction.add(partial(self._plan, command, words), words)
+
+    def _plan(self, command: Command, words: Words) -> Plan:
+        if command.role is STEP:
+            return Plan((Step(words[1], command.function, words, command.writes),))
+        if command.role is PLAN:
+            plan: Plan | CommandError = self._call(command, words)
+            if isinstance(plan, Refusal):
+                raise plan
+            return constant(plan) if isinstance(plan, CommandError) else plan
+        return Plan((), lambda _: self._call(command, words))
+
+    def _call(self, command: Command, words: Words) -> Reply:
+        try:
+            return command.function(self, words)
+        except CommandError as error:
+            return error.with_traceback(None)

@@ -1,0 +1,57 @@
+"""Registers the add-ons' clients and plans with the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from dynamo_ray.crdt.sim import plan as shared_plan
+from dynamo_ray.crdt.sim.clients import SharedWorkload
+from dynamo_ray.crdt.sim.history import NO_CALLS as NO_CALLS
+from dynamo_ray.crdt.sim.history import SharedCounts as SharedCounts
+from dynamo_ray.crdt.sim.history import counts_of
+from dynamo_ray.first_seen.sim.clients import FirstSeenWorkload, draw_first_seen_plan
+from dynamo_ray.redis.sim.clients import RedisWorkload
+from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.sim.workloads.clients import Worker
+from dynamo_ray.sim.workloads.exact import ExactWorkload
+
+# By the workload's name. Redis clients are part of the mixed workload.
+PLANS: dict[str, Callable[[World], Plan]] = {
+    "shared": shared_plan.draw_shared_plan,
+    "first_seen": draw_first_seen_plan,
+}
+
+
+class AddOnWorkload(Protocol):
+    """An add-on's clients and checkers. It does nothing if the plan has no such clients."""
+
+    @property
+    def clients(self) -> Sequence[Worker]: ...
+    def begin(self) -> None: ...
+    def final_check(self) -> None: ...
+    def verdicts(self) -> tuple[Verdict, ...]: ...
+
+
+class AddOns:
+    def __init__(self, cluster: SimCluster, exact: ExactWorkload) -> None:
+        self._cluster = cluster
+        self.shared = SharedWorkload(cluster)
+        self.ordinary_keys = self.shared.keys
+        self.on_ordinary_keys: list[AddOnWorkload] = [self.shared]
+        self.on_exact_keys: list[AddOnWorkload] = [
+            RedisWorkload(cluster, exact),
+            FirstSeenWorkload(cluster, exact.history),
+        ]
+        self.all = self.on_exact_keys + self.on_ordinary_keys
+
+    def configured(self) -> AbstractContextManager[None]:
+        """Apply the plan's values for the add-ons' constants."""
+        return shared_plan.planned_policy(self._cluster.plan)
+
+    def counts(self) -> SharedCounts:
+        return counts_of(self._cluster.history, self.shared.calls)
