@@ -140,7 +140,7 @@ class Served:
         return len(known) == 1 and not any(member.placement.under_way for member in members)
 
     def _sent(self) -> int:
-        statuses: list[dict[str, Any]] = [one.node.handover.status(bytes.hex) for one in self.nodes]
+        statuses: list[dict[str, Any]] = [one.node.source.status(bytes.hex) for one in self.nodes]
         return sum(int(one["bytes"]) for one in statuses)
 
 

@@ -84,7 +84,8 @@ _MOVES = {
     ("core.node", "core.node"): "lateness:node room:write_admission serving:node",
     ("core.reading", "core.scan"): "following:retries sweep:partition_scan",
     ("core.redis", "redis.logic"): "lanes:batch_queues",
-    ("core.repair", "core.repair"): "inheriting:replacement takeover:replacement",
+    ("core.repair", "core.repair"): "handover:transfer_source inheriting:replacement"
+    " receive:transfer_target takeover:replacement",
     ("core.replica", "core.replica"): "lives:dot_allocator orders:key_index plain:fast_path"
     " remembered:recent_put_ids",
     ("core.versions", "core.versions"): "pieces:state_editing remains:garbage"

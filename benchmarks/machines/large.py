@@ -82,7 +82,7 @@ def _among_stubs(model: Model, config: ClusterConfig, role: str, join: Plan) -> 
     idle = core.usage
 
     model.reset_usage()
-    moves = [View(slots={slot: Slot(1, owner)}) for slot, owner in join.receivers.items()]
+    moves = [View(slots={slot: Slot(1, owner)}) for slot, owner in join.targets.items()]
     for news in (View().with_records([joining]), *moves):
         shared.learn(news)
         model.gather([(core, _learn(server, news))])

@@ -48,7 +48,7 @@ def view_after_joins(config: ClusterConfig, joining: Sequence[Member]) -> View:
     ring, slots = config.ring(), {}
     for node in joining:
         change = plan(ring, add=[node])
-        slots |= {slot: Slot(1, owner) for slot, owner in change.receivers.items()}
+        slots |= {slot: Slot(1, owner) for slot, owner in change.targets.items()}
         ring = change.after
     return View(slots=slots).with_records(map(record_of, joining))
 

@@ -108,7 +108,7 @@ def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
     up = live_nodes(planned.before, _states(status))
     gives, gets = (
-        Counter(getattr(m, role) for m in planned.moves) for role in ("giver", "receiver")
+        Counter(getattr(m, role) for m in planned.moves) for role in ("source", "target")
     )
     copy_bytes = _bytes_per_copy(planned, status)
     nodes: list[dict[str, Any]] = [

@@ -208,12 +208,12 @@ async def transfers(
     if as_json:
         render.show_json({"schema": "dynamo_ray.transfers/1", "left": left, "giving": giving})
     else:
-        _show_givers(left, giving)
+        _show_sources(left, giving)
     if left:
         raise SystemExit(Exit.DEGRADED)
 
 
-def _show_givers(left: int, giving: list[dict[str, Any]]) -> None:
+def _show_sources(left: int, giving: list[dict[str, Any]]) -> None:
     if not left:
         render.show("no copy of a partition is moving")
         return

@@ -75,7 +75,7 @@ class FollowingLoop:
             rest_s = min(MAX_POLL_S, (time.thread_time() - began) / CPU_SHARE)
             pause_s = max(rest_s, BUSY_POLL_S if has_acted else POLL_S)
 
-    @short_waits()  # a round that takes TAKEOVER_S restarts the time until a replacement
+    @short_waits()  # a round that takes LEADER_TIMEOUT_S restarts the time until a replacement
     def run_round(self) -> bool:
         """Run one round, and return whether it has changed the cluster."""
         if not self._leads():

@@ -13,7 +13,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.client.exact import ExactWrite
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.scan.listing import ExactRow, TooFewOwners
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
@@ -73,7 +73,7 @@ class Values:
             with self._writes.ids(len(rows)) as ids:
                 results = list(zip(rows, await self._sent(rows, ids, deadline), strict=True))
             answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
-            done.update(row.key for row, one in answered if one.end == End.DONE)
+            done.update(row.key for row, one in answered if one.end == Outcome.DONE)
             # Ids are rejected if this client's time was behind. It is now corrected, so retry.
             rows = [row for row, one in results if isinstance(one, ForgottenError)]
         return done
@@ -135,8 +135,8 @@ async def keys_of(
     async for page in _summaries_of(reader, partition, lost):
         sizes = {}
         for key, known in page.items():
-            if any(mark.version for mark in known):  # skip keys that all owners have deleted
-                sizes[key] = max(mark.size for mark in known)
+            if any(summary.version for summary in known):  # skip keys that all owners have deleted
+                sizes[key] = max(summary.size for summary in known)
         for keys in parts_of(list(sizes), list(sizes.values())):
             yield keys
 
@@ -173,8 +173,8 @@ async def _summaries_of(
                 f" with fewer than {needed}, some keys may be missing"
             )
             raise UnavailableError(needed, answered, text)
-        rows = zip(page.keys, page.marks, strict=True)
-        yield {key: [*map(summary_from, marks.values())] for key, marks in rows}
+        rows = zip(page.keys, page.summaries, strict=True)
+        yield {key: [*map(summary_from, summaries.values())] for key, summaries in rows}
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:

@@ -55,11 +55,11 @@ class VoteComparison:
         return not self.lacking
 
     def count(self, page: Listed, needed: int) -> None:
-        for key, marks in zip(page.keys, page.marks, strict=True):
-            accepted = [*map(summary_from, marks.values())]
-            if any(mark.version for mark in accepted):
+        for key, summaries in zip(page.keys, page.summaries, strict=True):
+            accepted = [*map(summary_from, summaries.values())]
+            if any(summary.version for summary in accepted):
                 self.keys += 1
-                if max(Counter(mark.ballot for mark in accepted).values()) < needed:
+                if max(Counter(summary.ballot for summary in accepted).values()) < needed:
                     self.split += 1
                     self.examples += [key] if len(self.examples) < MAX_EXAMPLES else []
 
@@ -93,8 +93,8 @@ def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vot
     for name, answer in zip(names, answers, strict=True):
         if isinstance(answer, Copied):
             is_there = [*answer.keys[:1]] == [key]
-            mark = summary_from(answer.states[0]) if is_there else KeySummary(b"", 0, 0)
-            votes.append((mark.ballot, Vote(name, mark.version, bool(answer.complete))))
+            summary = summary_from(answer.states[0]) if is_there else KeySummary(b"", 0, 0)
+            votes.append((summary.ballot, Vote(name, summary.version, bool(answer.complete))))
         else:
             votes.append((None, Vote(name)))
     latest = max((ballot for ballot, _ in votes if ballot is not None), default=b"")

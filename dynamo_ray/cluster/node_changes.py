@@ -1,8 +1,8 @@
 """Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
 A command only writes transfer requests into the view and polls for progress. The owners move their
-slots themselves (core/repair/handover.py), so an interrupted command is harmless and can be rerun.
-Several commands may run at once, because each keeps replanning until the ring is balanced.
+slots themselves (core/repair/transfer_source.py), so an interrupted command is harmless and can be
+rerun. Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
-        actors.fleet.publish(name, placement.with_transfer_requests(plan.receivers.items(), stamp))
+        actors.fleet.publish(name, placement.with_transfer_requests(plan.targets.items(), stamp))
     return len(plan.moves)
 
 
@@ -231,7 +231,7 @@ def replace(
     member = member_of(plan.after, site.member.name)
     _name_disk(site)
     actors.fleet.end(name, old)
-    actors.fleet.join(name, member, site.folder, View(ends={gone: member.node}))
+    actors.fleet.join(name, member, site.folder, View(removals={gone: member.node}))
     actors.fleet.end(
         name, old
     )  # actors/homing.py may have restarted it while it was still in the ring

@@ -153,7 +153,7 @@ def zone_notice(change: Plan) -> str:
     """Return a sentence if a new node relieves only its own zone, and other zones are smaller."""
     old = {one.node: one for one in change.before.members}
     zones = {one.zone for one in change.after.members if one.node not in old}
-    if change.dead or len(zones) != 1 or {old[move.giver].zone for move in change.moves} != zones:
+    if change.dead or len(zones) != 1 or {old[move.source].zone for move in change.moves} != zones:
         return ""
     weights: dict[str, float] = {}
     for one in change.after.members:

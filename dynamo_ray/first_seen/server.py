@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request
 from dynamo_ray.core.client.ids import CLIENT_BYTES
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.first_seen.logic.cache import LogCache
@@ -139,4 +139,4 @@ class FirstSeenRequests(Service):
 
 
 def _new_version(reply: ExactDone) -> int | None:
-    return reply.versions[0] if reply.ends[0] == End.DONE else None
+    return reply.versions[0] if reply.outcomes[0] == Outcome.DONE else None

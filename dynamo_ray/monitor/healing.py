@@ -169,11 +169,11 @@ def _without_votes(node: NodeStatus) -> int:
 
 
 def _moves(history: History) -> Iterator[Heal]:
-    givers = [node for node in history.now.status.nodes if node.handover.get("left")]
-    if givers:
-        left = sum(node.handover["left"] for node in givers)
+    sources = [node for node in history.now.status.nodes if node.handover.get("left")]
+    if sources:
+        left = sum(node.handover["left"] for node in sources)
         pace = _estimate(history, "dynamo_moves_left")
-        more = f"from {join_names([node.name for node in givers], 4)}"
+        more = f"from {join_names([node.name for node in sources], 4)}"
         yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
 
 

@@ -139,7 +139,7 @@ class CompiledNode:
         if self._node.exact is not self._exact:
             self._begin_exact()
         replica = self._node.replica
-        lives, (young, old) = replica.lives, replica.puts.generations
+        lives, (young, old) = replica.dots, replica.puts.generations
         self._compiled.begin(
             lives.prefix,
             lives.last,
@@ -148,7 +148,7 @@ class CompiledNode:
             old,
             replica.owned,
             replica.doubted,
-            self._epochs(ring) if self._node.handover.closed else ring.epochs,
+            self._epochs(ring) if self._node.source.closed else ring.epochs,
             replica.hints.of_key,
             replica.hints.room,
             replica.delta_threshold,
@@ -162,13 +162,13 @@ class CompiledNode:
         assert exact is not None
         registers, acceptor = exact.registers, exact.acceptor
         self._compiled.begin_exact(
-            registers.maps, acceptor.voting, registers.pending, acceptor.first_seen
+            registers.maps, acceptor.voting, registers.pending, acceptor.ttl_started_at
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
         """Return each partition's epoch, or None where a move is blocking writes."""
         # The C code leaves requests for a partition without an epoch to the slow path.
-        closed = self._node.handover.closed
+        closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
             self._epochs_key, self._open_epochs = (ring.epochs, closed), tuple(epochs)

@@ -112,7 +112,7 @@ class GossipDriver:
         self._batch = merge_views(self._batch, view)
         if self._batch_timer is None:
             self._on_batch_due()
-        elif view.records or view.ends:  # changes of members are rare and urgent
+        elif view.records or view.removals:  # changes of members are rare and urgent
             self._apply_batch()
 
     def _on_batch_due(self) -> None:

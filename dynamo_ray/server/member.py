@@ -319,7 +319,7 @@ class Member:
         self._gossip.on_view(self.view)
 
     def _follow_records(self) -> None:
-        for node in self.peers.keys() & self.view.ends.keys():
+        for node in self.peers.keys() & self.view.removals.keys():
             self.peers.pop(node).close()
         for node, record in self.view.nodes().items():
             if node == self.me:

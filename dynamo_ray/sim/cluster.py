@@ -235,18 +235,18 @@ class SimCluster:
             return False
         if any(len(n.replica.hints) or n.replica.in_doubt or n.is_busy for n in remaining):
             return False
-        if not all(node.replica.lives.begun for node in remaining):  # read-only after a full disk
+        if not all(node.replica.dots.begun for node in remaining):  # read-only after a full disk
             return False
         return self.operator.is_done and self.upgrade.is_done
 
     def lost_votes(self) -> set[int]:
-        return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
+        return {partition for partition, n in self._recovering().items() if n > self.plan.n // 2}
 
     def has_votes(self) -> bool:
         """Return whether every owner has the voting history that it needs to serve exact keys."""
         # Partitions in which a majority of the owners lost their votes are ignored, because they
         # cannot recover without an operator.
-        return self._heirs().keys() == self.lost_votes()
+        return self._recovering().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
         """Run `repair accept-loss` at every node, so exact keys with lost votes work again."""
@@ -254,7 +254,7 @@ class SimCluster:
             if node.is_serving and not node.ended and node.node.exact is not None:
                 node.call_inside(node.node.exact.accept_loss, range(self.plan.partitions))
 
-    def _heirs(self) -> Counter[int]:
+    def _recovering(self) -> Counter[int]:
         remaining = [node.node.exact for node in self.nodes if node.is_serving and not node.ended]
         acceptors = [owner.acceptor for owner in remaining if owner is not None]
         return Counter(one for acceptor in acceptors for one in acceptor.without_votes)

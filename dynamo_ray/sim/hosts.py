@@ -244,7 +244,7 @@ class NodeHost(Host):
 
     def on_view(self) -> None:
         self.witness.ever_owned |= self.replica.owned
-        if self.id in self.placement.view.ends and not self.ended:
+        if self.id in self.placement.view.removals and not self.ended:
             self.ended = True
             if self.weight > 0:  # the node was not leaving, so it has not handed over its data
                 self.witness.record_lost(self.kept)
@@ -370,7 +370,7 @@ class NodeHost(Host):
             return True
         node = server.node
         is_working = server._log.is_busy or bool(server._log.waiting) or node.reaper.is_busy
-        return is_working or node.replica.has_corrections or not node.handover.is_idle
+        return is_working or node.replica.has_corrections or not node.source.is_idle
 
     @property
     def is_drained(self) -> bool:

@@ -24,7 +24,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.hosts import Host, NodeHost
 
-POLL_S, TAKEOVER_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
+POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
 
 
 class SimRay:
@@ -37,7 +37,7 @@ class SimRay:
         self.draining: set[str] = set()
         self.has_head = True
         self.journal = Journal()
-        self.ends: dict[bytes, bytes] = {}
+        self.removals: dict[bytes, bytes] = {}
         """The ends that coordinators have published."""
         self._splits: list[tuple[Collection[str], bool]] = []
         self._cuts: list[tuple[str, str]] = []
@@ -119,7 +119,7 @@ class SimRay:
 
     def _loop(self, host: Host) -> Iterator[float]:
         """Run a coordinator's rounds, and yield the seconds that pass between their steps."""
-        follower, world = Follower(host.name, TAKEOVER_S), self.cluster.world
+        follower, world = Follower(host.name, LEADER_TIMEOUT_S), self.cluster.world
         while True:
             self._acting.discard(host.name)
             yield POLL_S
@@ -142,7 +142,7 @@ class SimRay:
 
     def _delay(self, may_stall: bool) -> float:
         stalls = may_stall and self._rng.random() < self.stall_share
-        return self._rng.random() * (6 * TAKEOVER_S if stalls else 0.02)
+        return self._rng.random() * (6 * LEADER_TIMEOUT_S if stalls else 0.02)
 
     def write(self, follower: Follower, journal: Journal) -> bool:
         if journal.version != self.journal.version + 1:
@@ -190,11 +190,11 @@ class SimRay:
                     member.learn(news)
 
     def _on_ends(self, view: View) -> None:
-        for node, heir in view.ends.items():
+        for node, replacement in view.removals.items():
             host = self.cluster.directory.get(node)
-            if host and self.ends.setdefault(node, heir) != heir:
+            if host and self.removals.setdefault(node, replacement) != replacement:
                 host.violation("following", f"{host.name} was ended in two different ways")
-            if host and heir and host.is_active:
+            if host and replacement and host.is_active:
                 host.is_zombie = True
                 host.witness.record_lost(host.kept)
 

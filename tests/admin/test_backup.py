@@ -192,7 +192,7 @@ def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Pat
             minter = next(s for s in cluster.nodes.values() if version.dot.writer.startswith(s.me))
             replica = minter.node.replica
             del replica.maps[partition_of(b"k", 8)][b"k"]  # as if the key was reaped or moved away
-            replica.lives.forget(b"k")
+            replica.dots.forget(b"k")
             await restored(cluster, where)
             held = decode(replica.maps[partition_of(b"k", 8)][b"k"])
             assert [v.payload for v in held.versions] == [b"1"], "old value not restored"

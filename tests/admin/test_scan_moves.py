@@ -42,7 +42,7 @@ def forget(server: NodeServer) -> None:
     held = server.node.replica.maps[0]
     keys = list(held)
     held.clear()
-    server.node.replica._mark([0] * len(keys), keys)
+    server.node.replica._on_changed([0] * len(keys), keys)
 
 
 async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]:
@@ -70,13 +70,13 @@ async def newcomer(cluster: Loopback, name: str) -> NodeServer:
     return new
 
 
-async def move(cluster: Loopback, giver: NodeServer, receiver: NodeServer) -> None:
+async def move(cluster: Loopback, source: NodeServer, target: NodeServer) -> None:
     """Move the giver's slot, and wait until all nodes know and the giver has deleted its data."""
-    slot = giver.ring.slots.index(giver.me)
-    giver.learn(giver.placement.with_transfer_requests([(slot, receiver.me)], os.urandom(8)))
+    slot = source.ring.slots.index(source.me)
+    source.learn(source.placement.with_transfer_requests([(slot, target.me)], os.urandom(8)))
     others = list(cluster.nodes.values())
-    await until(lambda: all(one.ring.slots[slot] == receiver.me for one in others), 20)
-    await until(lambda: not giver.node.replica.maps[0], 20)
+    await until(lambda: all(one.ring.slots[slot] == target.me for one in others), 20)
+    await until(lambda: not source.node.replica.maps[0], 20)
 
 
 def before_question(
@@ -133,8 +133,8 @@ def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
             [spare] = [one for one in cluster.nodes.values() if one.me not in owners]
 
             async def act() -> None:
-                receiver = await newcomer(cluster, "n5") if is_new else spare
-                await move(cluster, first, receiver)
+                target = await newcomer(cluster, "n5") if is_new else spare
+                await move(cluster, first, target)
                 await cluster.kill_node(cluster.owners_of(b"k")[1])
 
             done = before_question(monkeypatch, lambda ask: bool(ask.after and ask.epoch), act)
@@ -209,9 +209,9 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
             names = cluster.owners_of(b"k")
             async with open_reader(session, cluster.credentials) as reader:
                 await cluster.kill_node(names[0])
-                heir = Member(os.urandom(8), "n5")
-                known = merge_views(second.view, View(ends={first.me: heir.node}))
-                new = await start(cluster, heir, known)
+                replacement = Member(os.urandom(8), "n5")
+                known = merge_views(second.view, View(removals={first.me: replacement.node}))
+                new = await start(cluster, replacement, known)
                 assert new.node.replica.in_doubt
                 await until(lambda: not new.node.replica.in_doubt, 20)
                 await cluster.kill_node(names[1])
@@ -271,7 +271,7 @@ def test_verify_reports_no_false_difference_if_a_partition_moves(
                     done.append(1)
                     await move(cluster, first, new)
                     third.node.replica.maps[0].update(second.node.replica.maps[0])
-                    third.node.replica._mark([0] * len(KEYS), KEYS)
+                    third.node.replica._on_changed([0] * len(KEYS), KEYS)
                 return await ask(comparison, node, message)
 
             monkeypatch.setattr(_Comparison, "_ask", patched_ask)
@@ -323,15 +323,15 @@ def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
             session, (first, second, third) = await with_two_copies(cluster)
             if is_on_its_way:
                 [spare] = cluster.nodes.keys() - set(cluster.owners_of(b"k"))
-                receiver = cluster.nodes[spare].me
+                target = cluster.nodes[spare].me
                 for one in cluster.nodes.values():
-                    one.node.handover.on_tick = lambda *_: []  # stall the transfer
-                view = first.placement.with_transfer_requests([(0, receiver)], os.urandom(8))
+                    one.node.source.on_tick = lambda *_: []  # stall the transfer
+                view = first.placement.with_transfer_requests([(0, target)], os.urandom(8))
                 first.learn(view)
 
             def arrive() -> None:
                 third.node.replica.maps[0].update(second.node.replica.maps[0])
-                third.node.replica._mark([0] * len(KEYS), KEYS)
+                third.node.replica._on_changed([0] * len(KEYS), KEYS)
 
             asyncio.get_running_loop().call_later(0.7, arrive)
             return (await verify(session, cluster.credentials)).are_equal

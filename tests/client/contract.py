@@ -364,9 +364,9 @@ async def forged_context_is_refused(make: Maker) -> None:
         for at in range(0, len(real), 7)
         for bit in (1, 128)
     ]
-    foreign = ContextKeys(bytes(16), [bytes(32)]).seal(key.encode(), real[CLOCK_AT:])
+    foreign = ContextKeys(bytes(16), [bytes(32)]).token(key.encode(), real[CLOCK_AT:])
     wrong = [*altered, foreign, real[:-1], real + b"\0", real[:CLOCK_AT], b"\0", b"x" * 200]
-    wrong.append(ContextKeys(bytes(16), [bytes(32)]).seal(key.encode(), EMPTY_CLOCK))
+    wrong.append(ContextKeys(bytes(16), [bytes(32)]).token(key.encode(), EMPTY_CLOCK))
     for context in wrong:
         with pytest.raises(dynamo_ray.InvalidContextError) as caught:
             await client.put(key, b"x", context)

@@ -54,8 +54,8 @@ def test_ring_commit_creates_transfer_requests_for_balance(
     assert commit("carts") == len(due.moves)
     after = placed(CONFIG, sent_views[0])
     assert {
-        slot: transfer_request.receiver for slot, transfer_request in after.under_way.items()
-    } == due.receivers
+        slot: transfer_request.target for slot, transfer_request in after.under_way.items()
+    } == due.targets
     mock_observation(monkeypatch, after)
     assert commit("carts") == 0, "no new moves are planned while transfers are running"
 
@@ -89,7 +89,7 @@ def test_node_removal_publishes_the_view_with_the_end(
     cluster = NodeChanges()
     cluster.name = "carts"
     cluster.remove_node("n6")
-    assert sent_views == [placement.learn(View(ends={b"\x06" * 8: b""})).view]
+    assert sent_views == [placement.learn(View(removals={b"\x06" * 8: b""})).view]
 
 
 CALLS: list[Callable[..., Any]] = [

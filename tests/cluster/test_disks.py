@@ -83,7 +83,7 @@ class Hosts:
         arguments = StartArguments({"partitions": 16}, None, (), (), machines, spread=spread)
         config = create_or_read(self.folder, "far", arguments).config
         new = MemberRecord(b"1", 1, bytes(8), "node", "n4", "h", 1, machine="c")
-        view = View(ends={config.member("n3").node: new.member}).with_records([new])
+        view = View(removals={config.member("n3").node: new.member}).with_records([new])
         for host, name in (("a", "n1"), ("b", "n2"), ("c", "n4")):
             node = self.add_node(host, name, config.cluster_id, view)
             disk_names.inspect(node.parent, host * spread)

@@ -29,7 +29,7 @@ RING = PLACEMENT.ring
 
 
 def without(name: str) -> Placement:
-    return PLACEMENT.learn(View(ends={member_of(RING, name).node: b""}))
+    return PLACEMENT.learn(View(removals={member_of(RING, name).node: b""}))
 
 
 def test_new_node_gets_next_free_name_or_given_one() -> None:

@@ -69,8 +69,8 @@ class Fake(NodeChanges):
     def _publish(self, name, view) -> None:
         moves = self.known.learn(view).under_way
         lost = {one.node for one in self.known.ring.members if one.machine == "m1"}
-        assert not any({self.known.ring.slots[at], to.receiver} & lost for at, to in moves.items())
-        slots = {slot: Slot(one.generation + 1, one.receiver) for slot, one in moves.items()}
+        assert not any({self.known.ring.slots[at], to.target} & lost for at, to in moves.items())
+        slots = {slot: Slot(one.generation + 1, one.target) for slot, one in moves.items()}
         self.known = self.known.learn(View(slots=slots))
         self.moved += len(moves)
 
@@ -116,9 +116,9 @@ def test_replacement_that_cannot_keep_copies_apart_needs_force(
     cluster = Fake(monkeypatch, zones, spare)
     with pytest.raises(BadRequestError, match=words):
         cluster.replace_node("n1")
-    assert not cluster.known.view.ends
+    assert not cluster.known.view.removals
     cluster.replace_node("n1", force=True)
-    assert cluster.known.view.ends
+    assert cluster.known.view.removals
 
 
 def test_other_node_of_the_lost_machine_does_not_count_as_a_place_for_copies(monkeypatch) -> None:

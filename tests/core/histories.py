@@ -53,9 +53,9 @@ def incarnation(number: int) -> bytes:
     return number.to_bytes(6, "big") + bytes(8)
 
 
-def writer(letter: str, life: int = 1, run: int = 1) -> bytes:
+def writer(letter: str, key_epoch: int = 1, run: int = 1) -> bytes:
     """Return the writer id of node `letter` in incarnation `run` and the given life."""
-    return writer_id(node_id(letter), incarnation(run), life)
+    return writer_id(node_id(letter), incarnation(run), key_epoch)
 
 
 def dot_bytes(one: Dot) -> bytes:
@@ -63,9 +63,9 @@ def dot_bytes(one: Dot) -> bytes:
     return one.writer + one.counter.to_bytes(8, "big")
 
 
-def dot(letter: str, counter: int, life: int = 1, run: int = 1) -> Dot:
+def dot(letter: str, counter: int, key_epoch: int = 1, run: int = 1) -> Dot:
     """Return the dot `letter#run.life:counter`."""
-    return Dot(writer(letter, life, run), counter)
+    return Dot(writer(letter, key_epoch, run), counter)
 
 
 def seen(*dots: Dot) -> bytes:
@@ -119,7 +119,7 @@ class History:
     """One key on a few nodes, with a record of every state, context and mint so far."""
 
     held: dict[str, bytes | None] = field(default_factory=lambda: dict.fromkeys(NODES))
-    lives: dict[str, DotAllocator] = field(default_factory=dict)
+    dots: dict[str, DotAllocator] = field(default_factory=dict)
     past: dict[Dot, Seen] = field(default_factory=dict)
     twins: dict[str, TwinNode] = field(default_factory=dict)
     contexts: list[tuple[bytes, Seen]] = field(default_factory=list)
@@ -130,7 +130,7 @@ class History:
     def __post_init__(self) -> None:
         for name in NODES:
             self.twins[name] = TwinNode(self.past)
-            self.lives[name] = DotAllocator(node_id(name))
+            self.dots[name] = DotAllocator(node_id(name))
             self.restart(name)
         self.contexts.append((CONCURRENT, frozenset()))
 
@@ -143,12 +143,12 @@ class History:
         """Mint a put at `node` with the earlier context number `which`, or with none if None."""
         held, twin = self.held[node], self.twins[node]
         context, saw = (None, twin.seen()) if which is None else self._context(which)
-        at = self.lives[node].next_dot(KEY, held)
+        at = self.dots[node].next_dot(KEY, held)
         assert at not in self.past, f"{at} was minted twice"
         what = body(payload, b"put %d" % len(self.mints))
         self.mints.append((held, at, context, what))
         minted = mint(held, at, context, what)
-        self.lives[node].on_minted(KEY, at, minted.state, context is not None)
+        self.dots[node].on_minted(KEY, at, minted.state, context is not None)
         self.past[at] = saw
         twin.known |= {at}
         self.contexts.append((minted.context, saw | {at}))
@@ -159,24 +159,24 @@ class History:
         if held is not None:
             self.contexts.append((clock_of(held), self.twins[node].seen()))
 
-    def sync(self, giver: str, taker: str) -> None:
-        given, held = self.held[giver], self.held[taker]
+    def sync(self, source: str, taker: str) -> None:
+        given, held = self.held[source], self.held[taker]
         if given is None or given == held:
             return
         merged = given if held is None else merge(held, given)
-        self.lives[taker].watch(KEY, held, merged)
-        self.twins[taker].known |= self.twins[giver].known
+        self.dots[taker].watch(KEY, held, merged)
+        self.twins[taker].known |= self.twins[source].known
         self._hold(taker, merged)
 
     def forget(self, node: str) -> None:
-        self.lives[node].forget(KEY)
+        self.dots[node].forget(KEY)
         self.held[node] = None
         self.twins[node].known = frozenset()
 
     def restart(self, node: str) -> None:
         self.runs += 1
-        self.lives[node].end()
-        self.lives[node].begin(incarnation(self.runs))
+        self.dots[node].end()
+        self.dots[node].begin(incarnation(self.runs))
 
     def restore(self, node: str, which: int) -> None:
         """Restart the node with an earlier state of the key, as if restored from a backup."""

@@ -24,7 +24,7 @@ from dynamo_ray.client import bounds
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport import failover
 from dynamo_ray.core.messages import encoding
-from dynamo_ray.core.messages.exact import End, ExactDone
+from dynamo_ray.core.messages.exact import ExactDone, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.first_seen import client as first_seen
@@ -203,7 +203,7 @@ def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatc
             if message.values[0] is None:
                 server.ask(message, expires, answer)
             else:
-                answer(ExactDone([End.DONE], [0], [None], [0], 0, [failure]))
+                answer(ExactDone([Outcome.DONE], [0], [None], [0], 0, [failure]))
 
         monkeypatch.setattr(server.add_ons.first_seen, "_ask", ask)
 
@@ -225,7 +225,7 @@ def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, mon
                 server.ask(message, expires, answer)
             else:
                 refused.append(Failure(0, Code.NO_MEMORY, 2, 0))
-                answer(ExactDone([End.DONE], [0], [None], [0], 0, refused))
+                answer(ExactDone([Outcome.DONE], [0], [None], [0], 0, refused))
 
         monkeypatch.setattr(server.add_ons.first_seen, "_ask", ask)
 

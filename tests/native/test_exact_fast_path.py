@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.exact.ballots import make_ballot, with_new_line
+from dynamo_ray.core.exact.ballots import make_ballot, with_new_acceptor_id
 from dynamo_ray.core.exact.content import ENTRY, Content
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.levels import REVISIONS, Level
@@ -20,7 +20,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Vote
-from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES, encode_reading
+from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES, encode_read_reply
 from dynamo_ray.core.node.node import SendReply
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import compiled_node, new_map
@@ -61,7 +61,7 @@ class Owner:
     def change(self) -> None:
         rng, acceptor, key = self.rng, self.exact.acceptor, self.rng.choice(KEYS)
         partition, event = partition_of(key, RING.partitions), rng.random()
-        lines = acceptor.memory(partition).lines
+        acceptor_ids = acceptor.meta(partition).acceptor_ids
         self.now_ms += rng.choice((0, 1, 70))
         self.ballots += 1
         if event < 0.45:
@@ -69,13 +69,15 @@ class Owner:
         elif event < 0.5:
             self.exact.on_failed(cut_back=True)
         elif event < 0.51:
-            acceptor.mark_incomplete([partition])
+            acceptor.stop_voting([partition])
         elif event < 0.56:
             acceptor.registers.put(
-                acceptor.merge_lines(partition, with_new_line(lines, 2, key[-1:] * 8))
+                acceptor.merge_acceptor_ids(
+                    partition, with_new_acceptor_id(acceptor_ids, 2, key[-1:] * 8)
+                )
             )
         elif event < 0.6:
-            acceptor.first_seen.pop((partition, key), None)  # as after a restart
+            acceptor.ttl_started_at.pop((partition, key), None)  # as after a restart
         else:
             value = rng.choice((None, rng.randbytes(rng.choice(SIZES))))
             ids = rng.randbytes(ENTRY.size * rng.randrange(3))
@@ -83,8 +85,8 @@ class Owner:
                 value, self.ballots, rng.choice((0, 500)), rng.randbytes(16), done=ids
             )
             accepted = rng.choice((None, content.to_bytes(), content.to_bytes()))
-            ballot = make_ballot(lines, self.ballots, NODES[1])
-            vote = Vote([key], [partition], [lines], [ballot], [accepted], [b""], [b""])
+            ballot = make_ballot(acceptor_ids, self.ballots, NODES[1])
+            vote = Vote([key], [partition], [acceptor_ids], [ballot], [accepted], [b""], [b""])
             acceptor.on_vote(None, vote, self.now_ms)
 
     def read(self) -> tuple[bytes | None, bytes | None]:
@@ -122,13 +124,13 @@ def test_owner_refuses_a_read_with_another_epoch() -> None:
 def test_owner_gives_no_reading_while_it_gives_its_slot_away() -> None:
     owner = Owner(random.Random(0))
     owner.exact.on_synced(1 << 60)
-    owner.node.handover.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
+    owner.node.source.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
 
 def test_owner_gives_no_reading_if_it_has_lost_votes() -> None:
     owner = Owner(random.Random(0))
-    owner.exact.acceptor.mark_incomplete(range(RING.partitions))
+    owner.exact.acceptor.stop_voting(range(RING.partitions))
     owner.exact.on_synced(1 << 60)
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
@@ -158,7 +160,7 @@ class ScriptedOwner:
         oddity = (
             own.choice(("stamp", "none", "expired")) if own.random() < self._differences else ""
         )
-        reading = encode_reading(b"b" * 40 if oddity == "stamp" else b"a" * 40, value, 3, ttl_ms)
+        reading = encode_read_reply(b"b" * 40 if oddity == "stamp" else b"a" * 40, value, 3, ttl_ms)
         age_ms = 1000 if oddity == "expired" else own.randrange(1000)
         return None if oddity == "none" else reading, age_ms if ttl_ms else 0
 

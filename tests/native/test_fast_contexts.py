@@ -85,7 +85,7 @@ def read(cluster: Cluster, quorum: int = 0) -> tuple[set[bytes], bytes]:
     """Return the key's values and its context."""
     done = ask(cluster, ClientGet((b"key",), RequestOptions(quorum, False)))
     state = done.states[0] or EMPTY_CLOCK
-    return set(values(decode(state))), done.seals[0] + clock_of(state)
+    return set(values(decode(state))), done.macs[0] + clock_of(state)
 
 
 def deliver_to(cluster: Cluster, *nodes: bytes) -> None:
@@ -125,9 +125,9 @@ def forgeries(token: bytes) -> list[bytes]:
         *flipped,
         *(token[:size] for size in range(1, len(token))),
         token + b"\0",
-        ContextKeys(CONFIG.cluster_id, [b"s" * 32]).seal(b"other key", clock),
-        token[:2] + ContextKeys(b"x" * 16, [b"s" * 32]).seal(b"key", clock)[2:],
-        token[:2] + ContextKeys(CONFIG.cluster_id, [b"t" * 32]).seal(b"key", clock)[2:],
+        ContextKeys(CONFIG.cluster_id, [b"s" * 32]).token(b"other key", clock),
+        token[:2] + ContextKeys(b"x" * 16, [b"s" * 32]).token(b"key", clock)[2:],
+        token[:2] + ContextKeys(CONFIG.cluster_id, [b"t" * 32]).token(b"key", clock)[2:],
     ]
 
 

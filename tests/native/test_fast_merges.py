@@ -50,7 +50,9 @@ PUT_IDS = [bytes([number]) * 16 for number in range(6)]
 STORED_IDS = [stored_put_id(one, b"new", None, 0) for one in PUT_IDS]
 # Two lives of each node. The tested node is NODES[1], so other writers sort on both sides of it.
 WRITERS = [
-    node + INCARNATION + life.to_bytes(8, "big") for node in NODES for life in (10**6, 10**7)
+    node + INCARNATION + key_epoch.to_bytes(8, "big")
+    for node in NODES
+    for key_epoch in (10**6, 10**7)
 ]
 MARKS = [MARK + one + ending * 6 for one in STORED_IDS for ending in (b"\x00", b"\xff")]
 
@@ -120,7 +122,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
         for node in nodes:
             node.maps[PARTITIONS[0]].clear()
             node.maps[PARTITIONS[0]].update({KEYS[0]: held} if held else {})
-            node.replica.lives.ended.clear()
+            node.replica.dots.ended.clear()
             node.replica.puts.on_tick(node.replica.puts._rotated_ms + 10**9)
             node.replica.puts.remember(remembered.items())
             node.replica._corrected.clear()

@@ -27,7 +27,7 @@ from dynamo_ray.core.messages.messages import (
     Mint,
     PutDone,
 )
-from dynamo_ray.core.messages.read_replies import encode_reading
+from dynamo_ray.core.messages.read_replies import encode_read_reply
 from dynamo_ray.core.versions.version import State, clock_of, decode, is_canonical
 from dynamo_ray.native import module, new_map
 from dynamo_ray.storage.codec import Columns, encode_columns
@@ -99,7 +99,7 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
         fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
         fast_path.begin(clock.now, 50)
         compiled, states = fast_path._compiled, [random_state(rng, State()) for _ in range(100)]
-        token = cluster.server.coordinator.routing.contexts.seal(b"key", clock_of(states[0]))
+        token = cluster.server.coordinator.routing.contexts.token(b"key", clock_of(states[0]))
         put = ClientPut([b"key"], [b"v"], [token], [bytes(16)], [5])
         requests = [
             pack((1, one.KIND, 1 << 40, *to_fields(one)))[HEADER_BYTES:]
@@ -138,7 +138,7 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
         fetch = pack((1, FetchExact.KIND, 0, RING.epoch_of(partition), [KEYS[0]], [partition]))
         get = ClientExact([b"key"], [0], [None], [None], [0], [b""])
         request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
-        handle, reading = SimpleNamespace(deadline=1e9), encode_reading(b"stamp", b"v", 1, 900)
+        handle, reading = SimpleNamespace(deadline=1e9), encode_read_reply(b"stamp", b"v", 1, 900)
         for _ in range(20_000):
             owner.exact.on_synced(1 << 60)
             owner.fast_path.begin(RING, NOW_MS, WALL_MS)

@@ -175,7 +175,7 @@ def test_put_that_the_log_takes_only_partly_is_refused_and_leaves_no_trace(tmp_p
             assert isinstance(refused, Refused) and refused.code == Code.READ_ONLY
             assert file.stat().st_size == size
             assert (await peer.fetch(b"key")).states == [state]
-            await until(lambda: peer.node.node.replica.lives.begun)
+            await until(lambda: peer.node.node.replica.dots.begun)
             assert isinstance(await peer.mint(b"other", b"later"), Minted)
             held = states_of(peer.node)
             await cluster.kill_node("n1")

@@ -83,9 +83,9 @@ class Served:
 
     def records(self) -> tuple[Any, ...]:
         """Return the node's in-memory data and its log, for comparison with another node."""
-        puts, lives = self.replica.puts.generations, self.replica.lives
+        puts, dots = self.replica.puts.generations, self.replica.dots
         hints = vars(self.replica.hints), self.replica.kept
-        return self.maps, puts, lives.ended, lives.last, self.replica.queue.held, hints, self.log
+        return self.maps, puts, dots.ended, dots.last, self.replica.queue.held, hints, self.log
 
     def _take(self, frame: bytes) -> bool:
         assert self.fast_path.begin(self.ring, NOW_MS, WALL_MS)
@@ -213,7 +213,7 @@ def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
         plain = Served()
         fast, ahead = Served(with_fast_path=True), Served(with_fast_path=True, logs_first=True)
         for one in (plain, fast, ahead) if seed % 6 == 0 else ():
-            one.node.handover.closed = frozenset(range(seed % 4, 16, 4))
+            one.node.source.closed = frozenset(range(seed % 4, 16, 4))
         for frame in history(seed, Served(NODES[1]), plain, 200):
             assert plain.ask(frame) == fast.ask(frame) == ahead.ask(frame), seed
             assert plain.records() == fast.records() == ahead.records(), seed
@@ -231,12 +231,12 @@ def test_fast_path_leaves_only_moving_partitions_to_the_state_machine() -> None:
         Served(with_fast_path=True),
         of_one_route_and_two_partitions(),
     )
-    node.node.handover.closed = frozenset({partition})
+    node.node.source.closed = frozenset({partition})
     for at, is_taken in ((partition, False), (other, True)):
         key, before = keys[at == other], node.taken
         (answer,) = FrameReader().feed(node.ask(frame_of(1, mint_of([key], [at], b"v"))))
         assert (answer[1] == Minted.KIND, node.taken > before) == (is_taken, is_taken)
-    node.node.handover.closed = frozenset()
+    node.node.source.closed = frozenset()
     node.ask(frame_of(1, mint_of(keys[:1], [partition], b"v")))
     assert node.taken == 2 and keys[0] in node.maps[partition]
 
@@ -398,7 +398,7 @@ def test_fast_path_skips_mints_for_keys_whose_life_has_ended() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     for is_over in (True, False):
-        (node.replica.lives.ended.add if is_over else node.replica.lives.ended.discard)(keys[0])
+        (node.replica.dots.ended.add if is_over else node.replica.dots.ended.discard)(keys[0])
         node.fast_path.begin(RING, NOW_MS, WALL_MS)
         taken = node.fast_path.take(frame_of(3, mint_of(keys, partitions, b"after"))[HEADER_BYTES:])
         node.fast_path.end()
@@ -535,7 +535,7 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
         of |= zip(changed, reversed(list(of.values())), strict=False)
         table.update(of)
         for forest in (general, fast):
-            forest.mark([0] * len(changed), changed)
+            forest.on_changed([0] * len(changed), changed)
             while not forest.is_up_to_date(0):
                 forest.on_tick()
         assert general.branches(0) == fast.branches(0) != bytes(WIDTH)
@@ -641,7 +641,7 @@ def test_undone_fast_path_request_leaks_no_memory() -> None:
     node = Served(with_fast_path=True)
     keys, partitions = of_one_route(2)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
-    node.replica.lives.ended.add(keys[1])
+    node.replica.dots.ended.add(keys[1])
     payloads = [
         frame_of(5, mint_of(keys, partitions, bytes(1000 + i)))[HEADER_BYTES:] for i in range(300)
     ]

@@ -31,7 +31,7 @@ from dynamo_ray.native import ENVIRONMENT, keys_of, module, new_map
 pytestmark = pytest.mark.skipif(module() is None, reason="the C library is not built")
 
 Map = dict[bytes, bytes]
-LIFE_AT = COUNTER_AT - 8
+KEY_EPOCH_AT = COUNTER_AT - 8
 
 
 def simple(
@@ -203,7 +203,9 @@ def filled(of: Map, count: int) -> Map:
     """Add `count` keys to the map, each with a different writer id, and return the map."""
     state = simple(bytes(100))
     for number in range(count):
-        of[b"key-%012d" % number] = state[:LIFE_AT] + number.to_bytes(8, "big") + state[COUNTER_AT:]
+        of[b"key-%012d" % number] = (
+            state[:KEY_EPOCH_AT] + number.to_bytes(8, "big") + state[COUNTER_AT:]
+        )
     return of
 
 

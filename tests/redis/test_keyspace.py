@@ -132,7 +132,7 @@ def test_wrong_estimate_of_one_owner_does_not_hide_a_key(tmp_path):
             await redis("SET k 1 EX 100")
             await asyncio.sleep(0.5)
             for server in cluster.nodes.values():
-                first_seen = server.node.exact.acceptor.first_seen
+                first_seen = server.node.exact.acceptor.ttl_started_at
                 ((place, right),) = first_seen.items()
                 first_seen[place] = Estimate(right[0], right[1] - 200_000)
                 assert await redis("KEYS *") == [b"k"]

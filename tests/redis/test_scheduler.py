@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from dynamo_ray.core.messages.exact import IF_INTEGER, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import IF_INTEGER, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -73,7 +73,7 @@ def test_commands_that_need_no_old_value_are_written_without_a_read():
     (ask,) = driver.asks()
     assert operations(ask) == [(Kind.SET, b"2", None, 5000), (Kind.ADD, b"7", IF_INTEGER, 0)]
     assert driver.replies(job) is None
-    driver.answer(ask, (End.DONE, 1, None), (End.DONE, 1, b"7"))
+    driver.answer(ask, (Outcome.DONE, 1, None), (Outcome.DONE, 1, b"7"))
     assert driver.replies(job) == [b"OK", 1, 2, b"2"]
 
 
@@ -82,11 +82,11 @@ def test_waiting_jobs_share_one_read_and_one_conditional_write():
     jobs = [driver.add("APPEND a x"), driver.add("APPEND a y")]
     (read,) = driver.asks()
     late = driver.add("APPEND a z")
-    driver.answer(read, (End.DONE, 8, b"v"))
+    driver.answer(read, (Outcome.DONE, 8, b"v"))
     (write,) = driver.asks()
     assert operations(write) == [(Kind.SET, b"vxy", 8, KEEP_TTL)]
     assert driver.asks() == [] and not driver.scheduler.finished
-    driver.answer(write, (End.DONE, 9, None))
+    driver.answer(write, (Outcome.DONE, 9, None))
     assert [driver.replies(job) for job in (*jobs, late)] == [[2], [3], None]
     assert operations(*driver.asks())[0][0] == Kind.GET
 
@@ -94,9 +94,9 @@ def test_waiting_jobs_share_one_read_and_one_conditional_write():
 def test_conflict_runs_the_jobs_again_on_a_new_read():
     driver = Driver()
     job = driver.add("SETNX a mine")
-    driver.answer(*driver.asks(), (End.DONE, 0, None))
-    driver.answer(*driver.asks(), (End.REFUSED, 4, b"theirs"))
-    driver.answer(*driver.asks(), (End.DONE, 4, b"theirs"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 0, None))
+    driver.answer(*driver.asks(), (Outcome.REFUSED, 4, b"theirs"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 4, b"theirs"))
     assert driver.replies(job) == [0]
 
 
@@ -104,17 +104,17 @@ def test_many_increments_are_one_write_and_become_shortcuts_after_a_conflict():
     driver = Driver()
     for _ in range(10):
         driver.add("INCR a")
-    driver.answer(*driver.asks(), (End.DONE, 1, b"5"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 1, b"5"))
     (write,) = driver.asks()
     assert operations(write) == [(Kind.SET, b"15", 1, KEEP_TTL)]
-    driver.answer(write, (End.REFUSED, 2, b"6"))
+    driver.answer(write, (Outcome.REFUSED, 2, b"6"))
     assert operations(*driver.asks()) == [(Kind.ADD, b"1", IF_INTEGER, 0)] * 10
 
 
 def test_delete_that_depends_on_the_value_is_conditional():
     driver = Driver()
     driver.add("DELEX a IFEQ mine")
-    driver.answer(*driver.asks(), (End.DONE, 8, b"mine"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 8, b"mine"))
     assert operations(*driver.asks()) == [(Kind.DELETE, None, 8, 0)]
 
 
@@ -124,7 +124,7 @@ def test_watch_sees_the_change_of_an_earlier_job_in_the_same_turn():
     guarded = driver.add("SET a mine")
     guard = partial(_run_if_unchanged, 8, guarded.steps, new_budget())
     guarded.steps = [guarded.steps[0]._replace(function=guard)]
-    driver.answer(*driver.asks(), (End.DONE, 8, b"v"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 8, b"v"))
     assert operations(*driver.asks())[0][1] == b"vx" and guarded.replies == [NULL_ARRAY]
 
 
@@ -133,9 +133,9 @@ def test_get_is_never_answered_by_a_read_that_was_sent_before_it():
     driver.add("GET a")
     (first,) = driver.asks()
     job = driver.add("GET a")
-    driver.answer(first, (End.DONE, 1, b"old"))
+    driver.answer(first, (Outcome.DONE, 1, b"old"))
     assert driver.replies(job) is None
-    driver.answer(*driver.asks(), (End.DONE, 2, b"new"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 2, b"new"))
     assert driver.replies(job) == [b"new"]
 
 
@@ -177,11 +177,11 @@ def test_change_of_a_job_that_has_timed_out_is_not_written_with_the_others():
     early = driver.add("APPEND a early")
     driver.now = 3.0
     later = driver.add("APPEND a later")
-    driver.answer(first, (End.DONE, 1, None))
+    driver.answer(first, (Outcome.DONE, 1, None))
     (read,) = driver.asks()
     driver.now = 5.0
-    driver.answer(read, (End.DONE, 1, b"0"))
-    driver.answer(*driver.asks(), (End.DONE, 1, b"0"))
+    driver.answer(read, (Outcome.DONE, 1, b"0"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 1, b"0"))
     assert operations(*driver.asks())[0][1] == b"0later"
     assert (driver.replies(blocker), driver.code(early)) == ([b"OK"], "OVERLOADED")
     assert driver.replies(later) is None
@@ -192,17 +192,17 @@ def test_bug_in_a_step_fails_only_its_job_and_without_effect():
     broken = driver.add("APPEND a x", "GET a")
     broken.steps[1] = broken.steps[1]._replace(function=lambda cell, words: 1 / 0)
     driver.add("APPEND a y")
-    driver.answer(*driver.asks(), (End.DONE, 1, b"v"))
+    driver.answer(*driver.asks(), (Outcome.DONE, 1, b"v"))
     (write,) = driver.asks()
-    driver.answer(write, (End.DONE, 2, None))
+    driver.answer(write, (Outcome.DONE, 2, None))
     assert operations(write)[0][1] == b"vy" and driver.code(broken) == "ERR"
 
 
 def test_shortcut_that_an_owner_refuses_despite_a_value_falls_back_to_a_read():
     driver = Driver()
     driver.add("EXPIRE a 5")
-    driver.answer(*driver.asks(), (End.REFUSED, 3, b"v"))  # a node of an earlier release
-    driver.answer(*driver.asks(), (End.DONE, 3, b"v"))
+    driver.answer(*driver.asks(), (Outcome.REFUSED, 3, b"v"))  # a node of an earlier release
+    driver.answer(*driver.asks(), (Outcome.DONE, 3, b"v"))
     assert operations(*driver.asks()) == [(Kind.SET, b"v", 3, 5000)]
 
 
@@ -223,7 +223,7 @@ def test_request_waits_briefly_for_many_writers_that_were_just_answered(before, 
         driver.add(f"SET k{n} 1")
     (ask,) = driver.asks()
     driver.now = 0.004
-    driver.answer(ask, *[(End.DONE, 1, None)] * before)
+    driver.answer(ask, *[(Outcome.DONE, 1, None)] * before)
     for n in range(after):
         driver.add(f"SET k{n} 2")
     assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
@@ -240,7 +240,7 @@ def test_refusal_of_an_ordinary_id_does_not_set_the_adjusted_ids_back():
         driver.scheduler.on_reply(ask.request, refusal, driver.now, WALL_MS)
         (ask,) = driver.asks(0.01)
         times.append(int.from_bytes(ask.message.ids[0][:8]))
-        driver.answer(ask, (End.DONE, 1, b"1"))
+        driver.answer(ask, (Outcome.DONE, 1, b"1"))
     assert WALL_MS + 3_600_000 < times[0] <= times[1]
 
 
@@ -250,7 +250,7 @@ def test_ids_follow_a_system_clock_that_is_set_back():
     (ahead,) = driver.scheduler.advance(0.0, WALL_MS + 3_600_000)
     driver.add("SET b 1")
     ((_, message),) = driver.asks()
-    driver.answer(ahead, (End.DONE, 1, None))
+    driver.answer(ahead, (Outcome.DONE, 1, None))
     assert int.from_bytes(message.ids[0][:8]) == WALL_MS
     assert message.ids[0][8:13] != ahead.message.ids[0][8:13]
 

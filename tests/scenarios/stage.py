@@ -294,8 +294,8 @@ class Stage:
             text = "ok"
         else:
             held = reply.states[0]
-            clock = clock_of(held) if held else self.routing.contexts.seal(key, b"")[18:]
-            self.contexts[keep] = reply.seals[0] + clock if held else b""
+            clock = clock_of(held) if held else self.routing.contexts.token(key, b"")[18:]
+            self.contexts[keep] = reply.macs[0] + clock if held else b""
             found = [value.decode() for value in values(decode(held))] if held else []
             text = " and ".join(found) or "not found"
             text += " (degraded)" if reply.degraded else ""

@@ -13,9 +13,9 @@ from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.messages.repair import Offer, Seal, Sealed
+from dynamo_ray.core.messages.repair import CommitTransfer, Offer, TransferCommitted
 from dynamo_ray.core.repair.rebuild import Rebuild
-from dynamo_ray.core.repair.receive import Grant
+from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms
@@ -94,7 +94,7 @@ def test_node_is_drained_and_removed_under_load(tmp_path: Path) -> None:
                 await balanced(cluster)
                 await until(lambda: not len(going.node.replica.hints), 10)
                 assert not going.node.replica.owned
-                cluster.nodes["n1"].learn(View(ends={going.me: b""}))
+                cluster.nodes["n1"].learn(View(removals={going.me: b""}))
                 await until(lambda: going.status()["state"] == "removed")
                 await until(
                     lambda: all(going.me not in s.peers for s in cluster.coordinators.values())
@@ -165,10 +165,12 @@ def test_a_dead_node_is_replaced_under_load(tmp_path: Path) -> None:
                 await load.more(50)
                 known = next(iter(cluster.nodes.values())).view
                 new = Member(os.urandom(8), "n6")
-                server = await start(cluster, new, merge_views(known, View(ends={old: new.node})))
+                server = await start(
+                    cluster, new, merge_views(known, View(removals={old: new.node}))
+                )
                 await until(lambda: len(server.node.replica.owned) in (19, 20), 10)
                 await until(lambda: not server.node.replica.in_doubt, 20)
-                await until(lambda: not server.node.handover.closed, 10)
+                await until(lambda: not server.node.source.closed, 10)
                 await load.more(50)
             assert load.errors == []
             await load.check(client, siblings=True)
@@ -233,13 +235,15 @@ def test_inherited_partitions_stay_doubted_after_a_restart(
         async with Loopback(tmp_path, nodes=4, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             await client.put_many(KEYS)
-            heir, old = cluster.nodes["n4"], cluster.nodes["n2"].me
+            replacement, old = cluster.nodes["n4"], cluster.nodes["n2"].me
             await cluster.kill_node("n2")
             monkeypatch.setattr(Rebuild, "on_tick", lambda *args: [])
-            heir.learn(View(ends={old: heir.me}))
-            await until(lambda: heir.node.replica.in_doubt, 10)
-            await until(lambda: heir.node.handover.is_idle and not heir.node.handover.closed, 10)
-            doubted = heir.node.replica.in_doubt
+            replacement.learn(View(removals={old: replacement.me}))
+            await until(lambda: replacement.node.replica.in_doubt, 10)
+            await until(
+                lambda: replacement.node.source.is_idle and not replacement.node.source.closed, 10
+            )
+            doubted = replacement.node.replica.in_doubt
             await cluster.kill_node("n4")
             again = await cluster.start_node("n4", first_start=False)
             assert again.node.replica.in_doubt == doubted
@@ -253,7 +257,7 @@ def test_inherited_partitions_stay_doubted_after_a_restart(
     run(main())
 
 
-class Giver:
+class Source:
     """A fake connection from a slot's giver that records the replies sent to it."""
 
     role = "peer"
@@ -270,42 +274,48 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
 ) -> None:
     """A receiver that inherits a slot keeps doubting it when its earlier promise reaches the disk.
 
-    The receiver's disk stalls after `Seal`, and the giver dies meanwhile. The delayed promise must
-    not mark the partition as complete, either in memory or after a restart.
+    The receiver's disk stalls after `CommitTransfer`, and the giver dies meanwhile. The delayed
+    promise must not mark the partition as complete, either in memory or after a restart.
     """
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=4, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             await client.put_many(KEYS)
-            heir, old = cluster.nodes["n4"], cluster.nodes["n2"].me
-            owned = heir.node.replica.owned
+            replacement, old = cluster.nodes["n4"], cluster.nodes["n2"].me
+            owned = replacement.node.replica.owned
             slot = next(
                 at
-                for at, owner in enumerate(heir.ring.slots)
+                for at, owner in enumerate(replacement.ring.slots)
                 if owner == old and at // 3 not in owned
             )
             await cluster.kill_node("n2")
             monkeypatch.setattr(Rebuild, "on_tick", lambda *args: [])
-            giver, run_prepared, waiting = Giver(), heir._log.run_prepared, []
+            source, run_prepared, waiting = Source(), replacement._log.run_prepared, []
 
             async def late(*acts: Any) -> Any:
                 waiting.append(None)
                 if len(waiting) == 1:  # delay the promise until the doubt is on disk
-                    await until(lambda: slot // 3 in heir.storage._store.doubted, 10)
+                    await until(lambda: slot // 3 in replacement.storage._store.doubted, 10)
                 return await run_prepared(*acts)
 
-            monkeypatch.setattr(heir._log, "run_prepared", late)
-            (offered,) = heir.node.receiver.on_offer("", Offer(slot // 3, slot, 1), monotonic_ms())
-            seal = Seal(slot // 3, slot, 1, offered.message.token)
-            heir.perform(
-                heir.node.receiver.on_seal(heir.request_metrics.asked(giver, 1, seal), seal)
+            monkeypatch.setattr(replacement._log, "run_prepared", late)
+            (offered,) = replacement.node.target.on_offer(
+                "", Offer(slot // 3, slot, 1), monotonic_ms()
+            )
+            commit = CommitTransfer(slot // 3, slot, 1, offered.message.token)
+            replacement.perform(
+                replacement.node.target.on_commit(
+                    replacement.request_metrics.asked(source, 1, commit), commit
+                )
             )
             await until(lambda: waiting)
-            heir.learn(View(ends={old: heir.me}))
-            await until(lambda: heir.node.handover.is_idle and not heir.node.handover.closed, 10)
-            await until(lambda: giver.answers, 10)
-            assert slot // 3 in heir.node.replica.in_doubt
+            replacement.learn(View(removals={old: replacement.me}))
+            await until(
+                lambda: replacement.node.source.is_idle and not replacement.node.source.closed, 10
+            )
+            await until(lambda: source.answers, 10)
+            assert slot // 3 in replacement.node.replica.in_doubt
             await cluster.kill_node("n4")
             again = await cluster.start_node("n4", first_start=False)
             assert slot // 3 in again.node.replica.in_doubt
@@ -320,25 +330,25 @@ def test_transfer_promise_is_refused_if_it_was_not_persisted(
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=1, settings=Settings(n=1, r=1, w=1)) as cluster:
-            receiver, giver = await join(cluster, "n2"), Giver()
-            machine, original = receiver.node.receiver, receiver.storage.grant
+            target, source = await join(cluster, "n2"), Source()
+            machine, original = target.node.target, target.storage.grant
             persisted: list[int] = []
 
             def grant(promises: Sequence[Grant]) -> bool:
                 persisted.extend(one.slot for one in promises)
                 return original(promises)
 
-            monkeypatch.setattr(receiver.storage, "grant", grant)
+            monkeypatch.setattr(target.storage, "grant", grant)
             monkeypatch.setattr(machine, "is_current", lambda one: one.slot == 1 or bool(persisted))
             for slot in (0, 1):
                 (offered,) = machine.on_offer("", Offer(slot, slot, 1), monotonic_ms())
-                seal = Seal(slot, slot, 1, offered.message.token)
-                receiver.perform(
-                    machine.on_seal(receiver.request_metrics.asked(giver, slot, seal), seal)
+                commit = CommitTransfer(slot, slot, 1, offered.message.token)
+                target.perform(
+                    machine.on_commit(target.request_metrics.asked(source, slot, commit), commit)
                 )
-            await until(lambda: len(giver.answers) == 2, 10)
-            kinds = {call: kind for call, kind, _ in giver.answers}
-            assert persisted == [1] and kinds == {0: Refused.KIND, 1: Sealed.KIND}
+            await until(lambda: len(source.answers) == 2, 10)
+            kinds = {call: kind for call, kind, _ in source.answers}
+            assert persisted == [1] and kinds == {0: Refused.KIND, 1: TransferCommitted.KIND}
 
     run(main())
 
@@ -364,7 +374,7 @@ def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
     run(main())
 
 
-def test_giver_announces_new_owners_without_forwarding(
+def test_source_announces_new_owners_without_forwarding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -372,11 +382,11 @@ def test_giver_announces_new_owners_without_forwarding(
             await cluster.settled()
             monkeypatch.setattr(GossipDriver, "on_tick", lambda self, now_s: None)
             monkeypatch.setattr("dynamo_ray.server.gossip_driver.FAN_OUT", 0)
-            giver = cluster.nodes["n1"]
-            slot = giver.ring.slots_of(giver.me)[0]
-            receiver = giver.ring.preference(slot // giver.ring.copies)[-1]
-            giver.learn(giver.placement.with_transfer_requests([(slot, receiver)], b"1"))
+            source = cluster.nodes["n1"]
+            slot = source.ring.slots_of(source.me)[0]
+            target = source.ring.preference(slot // source.ring.copies)[-1]
+            source.learn(source.placement.with_transfer_requests([(slot, target)], b"1"))
             others = cluster.coordinators.values()
-            await until(lambda: all(one.ring.slots[slot] == receiver for one in others), 20)
+            await until(lambda: all(one.ring.slots[slot] == target for one in others), 20)
 
     run(main())

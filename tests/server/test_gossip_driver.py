@@ -83,7 +83,7 @@ def test_news_is_applied_before_it_is_confirmed_even_if_it_was_collected(member:
     [
         lambda one: one.driver.exchange(NODE),
         lambda one: one.driver.handle(one, 1, DIGESTS, [b""]),
-        lambda one: one.driver.handle(one, 0, NEWS, [View(ends={NODE: b""}).to_rows()]),
+        lambda one: one.driver.handle(one, 0, NEWS, [View(removals={NODE: b""}).to_rows()]),
     ],
 )
 def test_exchanges_and_changes_of_members_do_not_wait(member: Member, event: Any) -> None:

@@ -111,7 +111,7 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             view = cluster.nodes["n1"].view
-            end = View(ends={cluster.config.member("n2").node: b""})
+            end = View(removals={cluster.config.member("n2").node: b""})
             for name in ("n1", "c1"):
                 client = await caller(cluster, name, client_credentials(cluster.token))
                 assert await refusal(client, NEWS, (end.to_rows(),)) == Code.FORBIDDEN
@@ -125,7 +125,7 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
             assert await peer.request(NEWS, (view.to_rows(),), 2.0) == (HEARD, [])
             kind, fields = await peer.request(DIGESTS, (7,), 2.0)
             assert kind == KNOWN and view_from(fields[1]) == cluster.nodes["n1"].view
-            assert not cluster.nodes["n1"].view.ends
+            assert not cluster.nodes["n1"].view.removals
             peer.close()
 
     run(story())

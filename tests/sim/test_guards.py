@@ -30,6 +30,7 @@ from dynamo_ray.core.messages.messages import (
     Send,
 )
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compared,
     Confirm,
     Copied,
@@ -37,8 +38,7 @@ from dynamo_ray.core.messages.repair import (
     Offer,
     Offered,
     Reap,
-    Seal,
-    Sealed,
+    TransferCommitted,
 )
 from dynamo_ray.core.node import node, write_admission
 from dynamo_ray.core.node.unlogged import LogBacklog
@@ -46,14 +46,14 @@ from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.repair import (
     compare,
     forget,
-    handover,
     reap,
     rebuild,
-    receive,
     release,
     replacement,
     rounds,
     sync,
+    transfer_source,
+    transfer_target,
 )
 from dynamo_ray.core.repair.sync import Comparison
 from dynamo_ray.core.replica import dot_allocator, forest, hints, merkle, replica
@@ -386,15 +386,15 @@ def sole_owner_moves_its_slot_and_leaves(roles: Roles) -> list[Fault]:
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
-def receiver_loses_power_after_a_move(roles: Roles) -> list[Fault]:
+def target_loses_power_after_a_move(roles: Roles) -> list[Fault]:
     """Move the only slot, and cut the receiver's power right after it becomes the owner."""
     lost = point("power", "n2", "n1", "published", 1, 100)
     return [*sole_owner_moves_its_slot_and_leaves(roles), lost]
 
 
-def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
-    """Cut off and restart a slot's receiver after `Sealed`, before it learns that it owns it."""
-    at = ("n1", "Sealed", 1)
+def target_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
+    """Cut off and restart a slot's receiver after `TransferCommitted`, before it learns that it owns it."""
+    at = ("n1", "TransferCommitted", 1)
     links = [(a, b) for one in ("n1", "c1", "c2") for a, b in ((one, "n2"), ("n2", one))]
     cuts = [Fault("cut", a, for_us=3000 * MS, other=b, after=at) for a, b in links]
     return [
@@ -404,20 +404,20 @@ def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
     ]
 
 
-def receiver_is_replaced_after_the_seal(roles: Roles) -> list[Fault]:
+def target_is_replaced_after_the_commit(roles: Roles) -> list[Fault]:
     """Replace the receiver while the giver publishes it, and keep the news from the giver."""
-    at = ("n1", "Sealed", 1)
+    at = ("n1", "TransferCommitted", 1)
     faults = [Fault("replace", "n2", after=at), Fault("split", "n1", for_us=1500 * MS, after=at)]
     return [*sole_owner_moves_its_slot_and_leaves(roles), *faults]
 
 
-def giver_loses_power_after_a_move(roles: Roles) -> list[Fault]:
+def source_loses_power_after_a_move(roles: Roles) -> list[Fault]:
     """Cut the giver's power after a move, and let only a coordinator with the old view reach it."""
-    sealed, published = ("n1", "Sealed", 1), ("n1", "published", 1)
+    committed, published = ("n1", "TransferCommitted", 1), ("n1", "published", 1)
     return [
         *sole_owner_moves_its_slot_and_leaves(roles),
-        *cuts_of(both("n1", "c1"), sealed, 200),
-        *cuts_of([*both("c1", "n2"), *both("c1", "c2")], sealed, 1700),
+        *cuts_of(both("n1", "c1"), committed, 200),
+        *cuts_of([*both("c1", "n2"), *both("c1", "c2")], committed, 1700),
         *(
             replace(cut, at_us=10 * MS)
             for cut in cuts_of([*both("n1", "n2"), *both("n1", "c2")], published, 1500)
@@ -479,23 +479,25 @@ def owner_is_replaced_while_a_read_is_delayed(roles: Roles) -> list[Fault]:
     return [*replaced_owner_is_reached_by_one_coordinator(roles, 1950, 6000), *cuts]
 
 
-def slot_is_moved_and_its_giver_replaced(roles: Roles, parted: tuple[str, str, int]) -> list[Fault]:
+def slot_is_moved_and_its_source_replaced(
+    roles: Roles, parted: tuple[str, str, int]
+) -> list[Fault]:
     """Move the first owner's slot to n4 unnoticed by the others, then replace the giver with n5.
 
     At the event `parted` the network splits. Both n4 and n5 may then act as the slot's owner, each
     together with another owner and a coordinator.
     """
-    giver, second, third = roles[:3]
+    source, second, third = roles[:3]
     alone = [
-        pair for a in (giver, "n4") for b in (second, third, "c1", "c2") for pair in both(a, b)
+        pair for a in (source, "n4") for b in (second, third, "c1", "c2") for pair in both(a, b)
     ]
     sides = [pair for a in ("n4", second, "c2") for b in ("n5", third, "c1") for pair in both(a, b)]
     apart = "n5", "incarnation", 1
     return [
         Fault("join", "n1", at_us=20 * MS),
-        Fault("leave", giver, at_us=120 * MS),
-        *cuts_of(alone, (giver, "Sealed", 1), 500),
-        Fault("replace", giver, 10 * MS, after=(giver, "published", 1)),
+        Fault("leave", source, at_us=120 * MS),
+        *cuts_of(alone, (source, "TransferCommitted", 1), 500),
+        Fault("replace", source, 10 * MS, after=(source, "published", 1)),
         *cuts_of(both("n4", "n5"), apart, 100),
         *cuts_of(sides, parted, 1500),
     ]
@@ -503,11 +505,11 @@ def slot_is_moved_and_its_giver_replaced(roles: Roles, parted: tuple[str, str, i
 
 def network_splits_before_a_replacement_is_announced(roles: Roles) -> list[Fault]:
     """Split the network after all owners confirm a replacement but before it is published."""
-    return slot_is_moved_and_its_giver_replaced(roles, ("n5", "Heard", 2))
+    return slot_is_moved_and_its_source_replaced(roles, ("n5", "Heard", 2))
 
 
 def network_splits_after_a_replacement_is_announced(roles: Roles) -> list[Fault]:
-    return slot_is_moved_and_its_giver_replaced(roles, ("n5", "published", 1))
+    return slot_is_moved_and_its_source_replaced(roles, ("n5", "published", 1))
 
 
 def both(a: str, b: str) -> tuple[tuple[str, str], tuple[str, str]]:
@@ -551,7 +553,7 @@ def same_incarnation(patch: Patch) -> None:
     patch.setattr(NodeStorage, "new_incarnation", lambda self, now_ms: bytes(14))
 
 
-def same_life(patch: Patch) -> None:
+def same_key_epoch(patch: Patch) -> None:
     def begin(self: dot_allocator.DotAllocator, incarnation: bytes) -> None:
         original(self, incarnation)
         self.last[0] = 0
@@ -882,7 +884,7 @@ def only_keys_are_hashed(patch: Patch) -> None:
 
 
 def nothing_is_marked(patch: Patch) -> None:
-    patch.setattr(forest.MerkleForest, "mark", lambda *rest: None)
+    patch.setattr(forest.MerkleForest, "on_changed", lambda *rest: None)
 
 
 def downtime_ignored(patch: Patch) -> None:
@@ -925,64 +927,77 @@ def epoch_not_checked(patch: Patch) -> None:
 def published_at_once(patch: Patch) -> None:
     """Publish a slot's new owner as soon as it accepts the offer, before it has the data."""
 
-    def on_peer(self: handover.SlotTransfer, request: object, reply: object, now_ms: int) -> object:
+    def on_peer(
+        self: transfer_source.SlotTransfer, request: object, reply: object, now_ms: int
+    ) -> object:
         effects = original(self, request, reply, now_ms)
         if isinstance(request, Offer) and isinstance(reply, Offered):
             self.close(now_ms)
-            self.step = handover.Step.SEALED
+            self.step = transfer_source.Step.COMMITTED
         return effects
 
-    original = handover.SlotTransfer.on_peer
-    patch.setattr(handover.SlotTransfer, "on_peer", on_peer)
+    original = transfer_source.SlotTransfer.on_peer
+    patch.setattr(transfer_source.SlotTransfer, "on_peer", on_peer)
 
 
 def never_compared_again(patch: Patch) -> None:
-    def begin(self: handover.SlotTransfer, step: handover.Step) -> None:
-        original(self, handover.Step.SEALING if step is handover.Step.FINISHING else step)
+    def begin(self: transfer_source.SlotTransfer, step: transfer_source.Step) -> None:
+        original(
+            self,
+            transfer_source.Step.COMMITTING if step is transfer_source.Step.FINISHING else step,
+        )
 
-    original = handover.SlotTransfer._begin
-    patch.setattr(handover.SlotTransfer, "_begin", begin)
+    original = transfer_source.SlotTransfer._begin
+    patch.setattr(transfer_source.SlotTransfer, "_begin", begin)
 
 
 def never_closed(patch: Patch) -> None:
-    patch.setattr(handover.Handover, "_update_closed", lambda self: None)
+    patch.setattr(transfer_source.TransferSource, "_update_closed", lambda self: None)
 
 
-def sealed_before_the_fsync(patch: Patch) -> None:
-    def granted(self: receive.Receiver, grant: receive.Grant, is_durable: bool) -> object:
+def committed_before_the_fsync(patch: Patch) -> None:
+    def granted(
+        self: transfer_target.TransferTarget, grant: transfer_target.Grant, is_durable: bool
+    ) -> object:
         self._replica.doubted -= {grant.partition}
-        return [Reply(grant.to, Sealed())]
+        return [Reply(grant.to, TransferCommitted())]
 
-    patch.setattr(receive.Receiver, "on_granted", granted)
+    patch.setattr(transfer_target.TransferTarget, "on_granted", granted)
     unowned_copies_dropped(patch)  # otherwise the giver would send its copy again
 
 
 def confirmation_not_awaited(patch: Patch) -> None:
-    def on_published(self: release.Release, receiver: bytes, seal: Seal) -> None:
-        self._replica.handed_over[seal.partition] = receiver
+    def on_published(self: release.Release, target: bytes, commit: CommitTransfer) -> None:
+        self._replica.transferred_to[commit.partition] = target
 
     patch.setattr(release.Release, "on_published", on_published)
 
 
 def unowned_copies_dropped(patch: Patch) -> None:
     def let_go(
-        self: receive.Receiver, partition: int, key: bytes, state: bytes, changes: Changes
+        self: transfer_target.TransferTarget,
+        partition: int,
+        key: bytes,
+        state: bytes,
+        changes: Changes,
     ) -> None:
         changes.add(partition, key, state, None, b"")
         del self._replica.maps[partition][key]
 
-    patch.setattr(receive.Receiver, "_keep_for_owners", let_go)
+    patch.setattr(transfer_target.TransferTarget, "_keep_for_owners", let_go)
 
 
 def unowned_partitions_deleted(patch: Patch) -> None:
-    def on_tick(self: receive.Receiver, now_ms: int) -> object:
+    def on_tick(self: transfer_target.TransferTarget, now_ms: int) -> object:
         owned = self._replica.owned
         with pytest.MonkeyPatch.context() as inside:
-            inside.setattr(receive.Receiver, "_may_remove", lambda self, p: p not in owned)
+            inside.setattr(
+                transfer_target.TransferTarget, "_may_remove", lambda self, p: p not in owned
+            )
             return original(self, now_ms)
 
-    original = receive.Receiver.on_tick
-    patch.setattr(receive.Receiver, "on_tick", on_tick)
+    original = transfer_target.TransferTarget.on_tick
+    patch.setattr(transfer_target.TransferTarget, "on_tick", on_tick)
     unowned_copies_dropped(patch)  # otherwise the data would be delivered to the owners first
 
 
@@ -1013,15 +1028,15 @@ def removed_nodes_serve(patch: Patch) -> None:
     patch.setattr(node.Node, "on_placement", on_placement)
 
 
-def heirs_are_open(patch: Patch) -> None:
+def replacements_are_open(patch: Patch) -> None:
     patch.setattr(Placement, "inherited", lambda self, node: {})
 
 
-def heirs_follow_the_line_before(patch: Patch) -> None:
+def replacements_continue_the_generations(patch: Patch) -> None:
     patch.setattr(slots, "LINE", 1)
 
 
-def heirs_open_once_published(patch: Patch) -> None:
+def replacements_open_once_published(patch: Patch) -> None:
     def on_placement(
         self: replacement.SlotReplacement, at: Placement, doubted: frozenset[int]
     ) -> None:
@@ -1047,16 +1062,16 @@ def hints_not_redirected(patch: Patch) -> None:
 
 
 def newcomers_count(patch: Patch) -> None:
-    def on_placement(self: handover.Handover, placement: Placement) -> None:
+    def on_placement(self: transfer_source.TransferSource, placement: Placement) -> None:
         doubted = self._replica.doubted
         original(self, placement)
         self._replica.doubted = doubted
 
-    original = handover.Handover.on_placement
-    patch.setattr(handover.Handover, "on_placement", on_placement)
+    original = transfer_source.TransferSource.on_placement
+    patch.setattr(transfer_source.TransferSource, "on_placement", on_placement)
     nothing_doubted(patch)
     everything = property(lambda self: frozenset(range(1000)))
-    patch.setattr(receive.Receiver, "promised", everything)
+    patch.setattr(transfer_target.TransferTarget, "promised", everything)
 
 
 SYNCED = replace(ONE_COPY, durability="synced", sync_us=20 * MS)
@@ -1203,7 +1218,7 @@ GUARDS = (
     Guard(
         "new-lives",
         "a node that does not hold a key mints for it with a new writer id",
-        same_life,
+        same_key_epoch,
         LONGER,
         first_owner_crashes_three_times,
         ("unique_dots", "nothing_lost"),
@@ -1541,7 +1556,7 @@ GUARDS = (
         "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
         replace(MOVING, operations=100, weather=LinkQuality(kept_by_cut=1.0)),
-        giver_loses_power_after_a_move,
+        source_loses_power_after_a_move,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1610,9 +1625,9 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a receiver fsyncs its copies before it confirms the move",
-        sealed_before_the_fsync,
+        committed_before_the_fsync,
         replace(MOVING, sync_s=9.0),
-        receiver_loses_power_after_a_move,
+        target_loses_power_after_a_move,
         (
             "nothing_lost",
             "no_breach",
@@ -1623,7 +1638,7 @@ GUARDS = (
         "a giver keeps its copy until the receiver confirms that it has taken over",
         confirmation_not_awaited,
         replace(MOVING, newcomers=2),
-        receiver_is_replaced_after_the_seal,
+        target_is_replaced_after_the_commit,
         ("nothing_lost",),
     ),
     Guard(
@@ -1642,7 +1657,7 @@ GUARDS = (
         "a restarted receiver remembers that it must keep the moved data",
         promises_forgotten,
         replace(MOVING, operations=100, sync_us=20 * MS),
-        receiver_loses_power_and_is_cut_off,
+        target_loses_power_and_is_cut_off,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1651,7 +1666,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a replacement node refuses writes until the other owners know that it owns the slot",
-        heirs_are_open,
+        replacements_are_open,
         OUSTING,
         running_owner_is_replaced_while_cut_off,
         ("reads_see_writes",),
@@ -1659,7 +1674,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a replacement node gives its slot a generation above all earlier ones",
-        heirs_follow_the_line_before,
+        replacements_continue_the_generations,
         GIVEN_TWICE,
         network_splits_after_a_replacement_is_announced,
         ("reads_see_writes",),
@@ -1667,7 +1682,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a replacement node counts towards R only once the other owners know it owns the slot",
-        heirs_open_once_published,
+        replacements_open_once_published,
         GIVEN_TWICE,
         network_splits_before_a_replacement_is_announced,
         ("reads_see_writes",),

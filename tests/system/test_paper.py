@@ -43,7 +43,7 @@ def test_4_1_get_returns_conflicting_values_with_context() -> None:
 
 def test_4_1_context_is_valid_only_for_its_key() -> None:
     keys = ContextKeys(b"cluster", [b"secret"])
-    token = keys.seal(b"cart", CONCURRENT)
+    token = keys.token(b"cart", CONCURRENT)
     assert keys.open(b"cart", token) == CONCURRENT
     assert keys.open(b"another", token) is None
 

@@ -47,7 +47,7 @@ class ExactGets(GetOperations):
         return read_request(columns[0])
 
     def results(self, reply: ExactDone) -> list[Any]:
-        self.measure(reply.values, len(reply.ends) - len(reply.failures))
+        self.measure(reply.values, len(reply.outcomes) - len(reply.failures))
         return _ended(reply)
 
     def weight(self, columns: Columns) -> int:
@@ -129,5 +129,5 @@ def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound[Any]:
 
 
 def _ended(reply: ExactDone) -> list[Any]:
-    columns = reply.ends, reply.versions, reply.values, reply.left_ms
+    columns = reply.outcomes, reply.versions, reply.values, reply.left_ms
     return list(map(ExactResult, *columns))

@@ -15,7 +15,7 @@ from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.client.exact import ExactWrite
-from dynamo_ray.core.messages.exact import LATER_KINDS, End
+from dynamo_ray.core.messages.exact import LATER_KINDS, Outcome
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
     BadRequestError,
@@ -124,8 +124,8 @@ class ExactWriter:
 
 
 def _error_of(ended: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
-    if ended.end == End.REFUSED:
+    if ended.end == Outcome.REFUSED:
         return ConditionFailedError(ended.version, ended.value, write.condition, key)
-    if ended.end == End.NO_NUMBER:
+    if ended.end == Outcome.NO_NUMBER:
         return NotANumberError(ended.version, ended.value, key)
     return None

@@ -447,7 +447,7 @@ class GetOperations(OperationKind):
 
     def results(self, reply: Any) -> list[Any]:
         self.measure(reply.states, len(reply.states) - len(reply.failures))
-        return list(zip(reply.states, reply.seals, reply.flags, strict=True))
+        return list(zip(reply.states, reply.macs, reply.flags, strict=True))
 
     async def find(
         self, keys: Sequence[bytes], options: BatchOptions, resolver: Resolver | None
@@ -456,7 +456,7 @@ class GetOperations(OperationKind):
 
         def found_of(reply: GetDone) -> list[Any]:
             self.measure(reply.states, len(reply.states) - len(reply.failures))
-            return Found.all_of(reply.states, reply.seals, reply.flags, resolver)
+            return Found.all_of(reply.states, reply.macs, reply.flags, resolver)
 
         return await self.many((keys,), options, results_of=found_of)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, TypeGuard
 
 from dynamo_ray.core.messages.encoding import unknown_kind
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, level_of
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome, level_of
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
     ClientGet,
@@ -32,8 +32,8 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientGet: ("keys",),
     ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
     PutDone: ("contexts",),
-    GetDone: ("states", "seals", "flags"),
-    ExactDone: ("ends", "versions", "values", "left_ms"),
+    GetDone: ("states", "macs", "flags"),
+    ExactDone: ("outcomes", "versions", "values", "left_ms"),
 }
 
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
@@ -79,7 +79,9 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
     flight and could still succeed.
     """
-    rows = () if are_final else [row for row, end in enumerate(reply.ends) if end != End.DONE]
+    rows = (
+        () if are_final else [row for row, end in enumerate(reply.outcomes) if end != Outcome.DONE]
+    )
     failed = {failure.index for failure in reply.failures}
     open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
     if not open_ends:

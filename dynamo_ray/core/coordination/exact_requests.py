@@ -19,7 +19,7 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import too_old_for
-from dynamo_ray.core.messages.exact import End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, TRANSIENT, Code, Failure, Refused
 
 PAUSE_S = 0.01
@@ -220,7 +220,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
                 continue
             # A failed condition is final only if the owners stored it, which they do for a retry,
             # or if no duplicate of the write is in flight (rule known-outcomes).
-            if done.ends[at] == End.DONE or request.again or results.copies[row] == 1:
+            if done.outcomes[at] == Outcome.DONE or request.again or results.copies[row] == 1:
                 results.end(row, done, at)
             else:  # another owner may still run the operation, so wait for that owner's reply
                 results.copies[row] -= 1
@@ -308,7 +308,7 @@ def _failure_of_all(message: Any, count: int, kinds: Sequence[int]) -> list[Fail
     `count` is the number of those operations, and `kinds` are those in the client's request.
     Returns [] if `message` is a normal reply.
     """
-    if isinstance(message, ExactDone) and len(message.ends) == count:
+    if isinstance(message, ExactDone) and len(message.outcomes) == count:
         return []
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):

@@ -12,10 +12,10 @@ from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.messages.exact import (
     READS,
     ClientExact,
-    End,
     ExactDone,
     FetchExact,
     Operate,
+    Outcome,
     level_of,
 )
 from dynamo_ray.core.messages.read_replies import AgreedValue
@@ -40,12 +40,12 @@ class ExactResults(RowResults):
         self.retry_until = retry_until
         self.copies = [int(message.again)] * count
         self.clock = 0
-        self._ends, self._versions, self._left_ms = [0] * count, [0] * count, [0] * count
+        self._outcomes, self._versions, self._left_ms = [0] * count, [0] * count, [0] * count
         self._values: list[bytes | None] = [None] * count
 
     def end(self, row: int, done: ExactDone, at: int) -> None:
         self.left.discard(row)
-        self._ends[row], self._versions[row] = done.ends[at], done.versions[at]
+        self._outcomes[row], self._versions[row] = done.outcomes[at], done.versions[at]
         self._values[row], self._left_ms[row] = done.values[at], done.left_ms[at]
 
     def end_read(self, row: int, agreed: AgreedValue) -> None:
@@ -82,12 +82,12 @@ class ExactResults(RowResults):
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
-        refused = [row for row, end in enumerate(self._ends) if end != End.DONE]
+        refused = [row for row, end in enumerate(self._outcomes) if end != Outcome.DONE]
         if self.size(refused) > self._max_bytes:
             for row in refused:
                 self._values[row] = None
         return ExactDone(
-            self._ends,
+            self._outcomes,
             self._versions,
             self._values,
             self._left_ms,

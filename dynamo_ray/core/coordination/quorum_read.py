@@ -30,7 +30,7 @@ class QuorumRead:
 
     def on_end(self, end: Any) -> None:
         """Count an owner's reply, or end the attempt if `end` is anything else."""
-        if not isinstance(end, FetchedExact) or len(end.readings) != len(self.rows):
+        if not isinstance(end, FetchedExact) or len(end.read_replies) != len(self.rows):
             self.is_over = True
             return
         self.replies.append(end)
@@ -38,15 +38,15 @@ class QuorumRead:
             self._compare()
 
     def _compare(self) -> None:
-        by_row = zip(*[reply.readings for reply in self.replies], strict=True)
+        by_row = zip(*[reply.read_replies for reply in self.replies], strict=True)
         ages_by_row = zip(*[reply.ages_ms for reply in self.replies], strict=True)
         self.agreed, is_hopeless = {}, False
-        for row, readings, all_ages_ms in zip(self.rows, by_row, ages_by_row, strict=True):
-            reading, ages_ms = most_common(readings, all_ages_ms)
+        for row, read_replies, all_ages_ms in zip(self.rows, by_row, ages_by_row, strict=True):
+            read_reply, ages_ms = most_common(read_replies, all_ages_ms)
             if len(ages_ms) < self._quorum:
                 # An owner that missed a write is outvoted by the replies that are still due.
-                is_hopeless |= len(ages_ms) + self._max_replies - len(readings) < self._quorum
-            elif (value := agreed_value(reading, max(ages_ms))) is not None:
+                is_hopeless |= len(ages_ms) + self._max_replies - len(read_replies) < self._quorum
+            elif (value := agreed_value(read_reply, max(ages_ms))) is not None:
                 self.agreed[row] = value
             else:
                 is_hopeless = True

@@ -223,13 +223,13 @@ class GetRequest(RowResults):
             else clock_of(state)
             for state in states
         ]
-        seals = self._routing.contexts.seals(self._message.keys, clocks)
+        macs = self._routing.contexts.macs(self._message.keys, clocks)
         failures = tuple(sorted(self._failures)) if self._failures else ()
         degraded: bool | list[int] = False
         if self._degraded:
             rows = self._degraded - {failure.index for failure in failures}
             degraded = degraded_of([row in rows for row in range(len(states))])
-        return GetDone(states, seals, degraded, failures)
+        return GetDone(states, macs, degraded, failures)
 
     def on_outcome(self, group: Group, outcome: GetOutcome) -> None:
         self.left.difference_update(group.rows)

@@ -136,7 +136,7 @@ class TraceRecorder:
             row["found"] = sum(state is not None for state, _ in pairs)
             row["behind"] = sum(state != newest for state, newest in pairs)
         if isinstance(call.end, FetchedExact):
-            row["found"] = sum(map(has_value, call.end.readings))
+            row["found"] = sum(map(has_value, call.end.read_replies))
         return row
 
     def _latest(self) -> dict[Hashable, Any]:
@@ -161,5 +161,5 @@ def _outcome(call: TracedCall) -> str:
     if isinstance(end, Minted) and end.codes and Code.OK not in end.codes:
         return "refused"
     if isinstance(end, FetchedExact):
-        return "deferred" if None in end.readings else "fetched"
+        return "deferred" if None in end.read_replies else "fetched"
     return str(type(end).__name__).lower()

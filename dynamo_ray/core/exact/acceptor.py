@@ -17,29 +17,29 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
+    acceptor_id_of,
     ballot_counter,
     decode_register,
     encode_register,
-    has_lines,
-    initial_lines,
-    line_of,
+    has_acceptor_ids,
+    initial_acceptor_ids,
     make_ballot,
     split_register,
 )
 from dynamo_ray.core.exact.content import (
     TIME,
     decode_content,
+    has_no_margin,
     has_value,
     history_of,
-    is_punctual,
     lifetime_of,
 )
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
-    Floor,
     PartitionMeta,
+    Watermark,
     decode_meta,
-    encode_held,
+    encode_voting_as,
 )
 from dynamo_ray.core.exact.registers import KeyRef, PersistVotes, Registers
 from dynamo_ray.core.membership.membership import Slot
@@ -47,7 +47,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, KeyVote, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.core.messages.read_replies import encode_reading
+from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
@@ -56,7 +56,7 @@ BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, fol
 
 
 class Estimate(NamedTuple):
-    """An entry of `Acceptor.first_seen` that was computed from system clocks, not observed."""
+    """An entry of `Acceptor.ttl_started_at` that was computed from system clocks, not observed."""
 
     since: bytes
     seen_ms: int
@@ -84,7 +84,7 @@ class Acceptor:
         """The partitions of other nodes whose registers this node keeps (spare_votes.py)."""
         self.founding: dict[int, tuple[int, int]] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
-        self.first_seen: dict[KeyRef, tuple[bytes, int]] = {}
+        self.ttl_started_at: dict[KeyRef, tuple[bytes, int]] = {}
         """For each value with a lifetime: the id of the write that set it, and when it was seen."""
         self.wall_offset_ms: int | None = None
         """The wall time minus the monotonic time, or None until it is known."""
@@ -107,13 +107,13 @@ class Acceptor:
         for partition, stored in compress(enumerate(self.registers.maps), self.registers.maps):
             if partition in self.voting or META_KEY not in stored:
                 continue
-            memory, owned = self.memory(partition), self._slots.get(partition)
+            meta, owned = self.meta(partition), self._slots.get(partition)
             if owned is not None:
-                now = memory.kept(*owned, owned[0] % self._copies)
-                kept += [] if now is memory else [self.store(partition, now)]
-            elif (now := memory.given(self._me, slots)) is memory:
+                now = meta.kept(*owned, owned[0] % self._copies)
+                kept += [] if now is meta else [self.store(partition, now)]
+            elif (now := meta.given(self._me, slots)) is meta:
                 continue
-            elif self._me in placement.view.ends:  # a replaced node deletes nothing
+            elif self._me in placement.view.removals:  # a replaced node deletes nothing
                 kept.append(self.store(partition, now))
             elif self._copies == 1:
                 self.spare.add(partition)
@@ -127,7 +127,7 @@ class Acceptor:
 
     def _drop(self, partition: int) -> list[Row]:
         keys = [key for key in self.registers.maps[partition] if key != META_KEY]
-        revoked = self.store(partition, self.memory(partition)._replace(held=b""))
+        revoked = self.store(partition, self.meta(partition)._replace(voting_as=b""))
         return [*((partition, key, None) for key in keys), revoked]
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
@@ -146,36 +146,40 @@ class Acceptor:
     def record_founding(self) -> list[PersistVotes]:
         """Start voting in the slots of a new node. Return the log records that store this fact."""
         rows = [
-            self.store(partition, self.claimed(partition))
+            self.store(partition, self.effective_meta(partition))
             for partition, owned in self.founding.items()
             if self._slots.get(partition) == owned
         ]
         return [self.registers.put(rows)] if rows else []
 
-    def claimed(self, partition: int) -> PartitionMeta:
+    def effective_meta(self, partition: int) -> PartitionMeta:
         """Return the partition's metadata as it will be once the node has logged that it may vote.
 
         A new node, or the receiver of a move, has all of its slot's votes before it can log that.
         """
-        memory, owned = self.memory(partition), self._slots.get(partition)
+        meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
-            return memory
+            return meta
         index = owned[0] % self._copies
         if self.founding.get(partition) == owned:
-            return memory._replace(held=encode_held(*owned, line_of(memory.lines, index)))
-        return memory.kept(*owned, index)
+            return meta._replace(
+                voting_as=encode_voting_as(*owned, acceptor_id_of(meta.acceptor_ids, index))
+            )
+        return meta.kept(*owned, index)
 
-    def memory(self, partition: int) -> PartitionMeta:
-        memory = self._metadata.get(partition)
-        if memory is None:
+    def meta(self, partition: int) -> PartitionMeta:
+        meta = self._metadata.get(partition)
+        if meta is None:
             stored = self.registers.maps[partition].get(META_KEY)
-            memory = decode_meta(stored) if stored else PartitionMeta(initial_lines(self._copies))
-            if memory.held and memory.held == self._invalidated.get(partition):
-                memory = memory._replace(held=b"")
-            self._metadata[partition] = memory
+            meta = (
+                decode_meta(stored) if stored else PartitionMeta(initial_acceptor_ids(self._copies))
+            )
+            if meta.voting_as and meta.voting_as == self._invalidated.get(partition):
+                meta = meta._replace(voting_as=b"")
+            self._metadata[partition] = meta
             if partition not in self._promised:
-                self.promise_reserved(partition, memory)
-        return memory
+                self.promise_reserved(partition, meta)
+        return meta
 
     def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
         """Make the acceptor refuse ballots below `meta.reserved` for the partition's exact keys.
@@ -187,41 +191,41 @@ class Acceptor:
 
     def promise_for_all(self, partition: int, ballot: bytes) -> list[Row]:
         """Refuse lower ballots for all keys of a partition. Return the rows to log."""
-        memory = self.memory(partition)
+        meta = self.meta(partition)
         self._promised[partition] = max(ballot, self._promised[partition])
         # Logged even if nothing changes, so that an owner whose disk fails drops out at once.
-        return [self.store(partition, memory._replace(reserved=max(ballot, memory.reserved)))]
+        return [self.store(partition, meta._replace(reserved=max(ballot, meta.reserved)))]
 
-    def mark_incomplete(self, partitions: Iterable[int]) -> list[PersistVotes]:
+    def stop_voting(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Stop voting in these partitions, because this node may have lost some of its votes there.
 
         Returns the log records that store this fact.
         """
         rows: list[Row] = []
         for partition in partitions:
-            memory = self.memory(partition)
-            if memory.held:
-                self._invalidated[partition] = memory.held
-                rows.append(self.store(partition, memory._replace(held=b"")))
+            meta = self.meta(partition)
+            if meta.voting_as:
+                self._invalidated[partition] = meta.voting_as
+                rows.append(self.store(partition, meta._replace(voting_as=b"")))
         return [self.registers.put(rows)] if rows else []
 
-    def store(self, partition: int, memory: PartitionMeta) -> Row:
-        if self.spare and memory.held != self.memory(partition).held:
+    def store(self, partition: int, meta: PartitionMeta) -> Row:
+        if self.spare and meta.voting_as != self.meta(partition).voting_as:
             self.spare.discard(partition)  # the registers were deleted, or a move replaces them
-        self._metadata[partition] = memory
+        self._metadata[partition] = meta
         self._update_votes(partition)
-        return partition, META_KEY, memory.to_bytes()
+        return partition, META_KEY, meta.to_bytes()
 
     def _update_votes(self, partition: int) -> None:
         owned = self._slots.get(partition)
         if owned is None:
             return
-        memory = self.memory(partition)
+        meta = self.meta(partition)
         self.cutoffs.pop(partition, None)
-        if memory.holds(*owned, owned[0] % self._copies):
-            self.voting[partition] = memory.lines
-            if memory.cutoff:
-                self.cutoffs[partition] = memory.cutoff
+        if meta.holds(*owned, owned[0] % self._copies):
+            self.voting[partition] = meta.acceptor_ids
+            if meta.cutoff:
+                self.cutoffs[partition] = meta.cutoff
             self.without_votes.discard(partition)
         else:
             self.voting.pop(partition, None)
@@ -233,10 +237,14 @@ class Acceptor:
     def votes_for(self, partition: int) -> bool:
         return partition in self.voting and partition not in self.closed
 
-    def merge_lines(self, partition: int, lines: bytes) -> list[Row]:
-        memory = self.memory(partition)
-        merged = memory.with_lines(lines) if len(lines) == len(memory.lines) else memory
-        return [] if merged is memory else [self.store(partition, merged)]
+    def merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Row]:
+        meta = self.meta(partition)
+        merged = (
+            meta.with_acceptor_ids(acceptor_ids)
+            if len(acceptor_ids) == len(meta.acceptor_ids)
+            else meta
+        )
+        return [] if merged is meta else [self.store(partition, merged)]
 
     def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[PersistVotes | Reply]:
         """Vote on a Paxos prepare or accept, and reply to `to` once the votes are fsynced."""
@@ -245,14 +253,16 @@ class Acceptor:
         columns = message.ballots, message.contents, message.following, message.accepted
         places = zip(message.partitions, message.keys, strict=True)
         requests = zip(*columns, strict=True)
-        for place, lines, request in zip(places, message.lines, requests, strict=True):
+        for place, acceptor_ids, request in zip(
+            places, message.acceptor_ids, requests, strict=True
+        ):
             partition = place[0]
-            meta = self.memory(partition)
-            if meta.lines != lines:
-                rows += self.merge_lines(partition, lines)
-                meta = self.memory(partition)
-            if not self.votes_for(partition) or meta.lines != lines:
-                votes.append(KeyVote(False, lines=meta.lines))
+            meta = self.meta(partition)
+            if meta.acceptor_ids != acceptor_ids:
+                rows += self.merge_acceptor_ids(partition, acceptor_ids)
+                meta = self.meta(partition)
+            if not self.votes_for(partition) or meta.acceptor_ids != acceptor_ids:
+                votes.append(KeyVote(False, acceptor_ids=meta.acceptor_ids))
             else:
                 votes.append(self._vote(place, meta, request, rows, now_ms))
         changed = [self.registers.put(rows)] if rows else []
@@ -261,18 +271,20 @@ class Acceptor:
 
     def on_fetch(self, to: Any, message: FetchExact, now_ms: int, max_bytes: int) -> list[Reply]:
         """Answer a quorum read once its registers are fsynced, with up to about `max_bytes`."""
-        readings, ages_ms, size = list[bytes | None](), list[int](), 0
+        read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
-            reading, age_ms = None, 0
+            read_reply, age_ms = None, 0
             if self.votes_for(partition) and size <= max_bytes:
                 _, accepted, content = self.register(partition, key)
                 value, version, ttl_ms, *_ = decode_content(content)
-                reading = encode_reading(self.voting[partition] + accepted, value, version, ttl_ms)
+                read_reply = encode_read_reply(
+                    self.voting[partition] + accepted, value, version, ttl_ms
+                )
                 age_ms = self.age_ms(partition, key, content, now_ms)
-                size += len(reading or b"")
-            readings.append(reading)
+                size += len(read_reply or b"")
+            read_replies.append(read_reply)
             ages_ms.append(age_ms)
-        return self._reply(to, message, FetchedExact(readings, ages_ms))
+        return self._reply(to, message, FetchedExact(read_replies, ages_ms))
 
     def _reply(self, to: Any, request: Vote | FetchExact, reply: Any) -> list[Reply]:
         shown = chain(
@@ -284,9 +296,9 @@ class Acceptor:
     def register(self, partition: int, key: bytes) -> Register:
         """Return an exact key's register, or an empty one if this node holds none for the key."""
         encoded = self.registers.maps[partition].get(key)
-        memory, least = self.memory(partition), self._promised[partition]
+        meta, least = self.meta(partition), self._promised[partition]
         if encoded is None:  # start from the floor, so that promises for removed keys stay in force
-            return Register(max(memory.floor.promised, least))
+            return Register(max(meta.watermark.promised, least))
         register = decode_register(encoded)
         return register if register.promised >= least else Register(least, *register[1:])
 
@@ -302,34 +314,34 @@ class Acceptor:
         if not ttl_ms:
             self.stop_timing(partition, key)
             return 0
-        first = self.first_seen.get((partition, key))
+        first = self.ttl_started_at.get((partition, key))
         if first is None or first[0] != since:
             first = since, now_ms
-            if is_punctual(content) and not is_new:
+            if has_no_margin(content) and not is_new:
                 # After a restart or a move, only the wall time tells how much has passed. A lease
                 # is timed from zero instead, because a wrong system clock must not shorten it.
                 if self.wall_offset_ms is None:
                     return 0
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
                 first = Estimate(since, min(now_ms, seen_ms))
-            self.first_seen[partition, key] = first
+            self.ttl_started_at[partition, key] = first
         return now_ms - first[1]
 
     def is_estimated(self, place: KeyRef) -> bool:
         """True if the value's age rests on system clocks, and so cannot expire it by itself."""
-        return type(self.first_seen.get(place)) is Estimate
+        return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
         """Replace an estimate with what a majority says, if that makes the value younger."""
-        first = self.first_seen.get(place)
+        first = self.ttl_started_at.get(place)
         if type(first) is Estimate:
-            self.first_seen[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
+            self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
 
     def stop_timing(self, partition: int, key: bytes) -> None:
-        if self.first_seen:
-            self.first_seen.pop((partition, key), None)
-            if not self.first_seen:
-                self.first_seen.clear()  # frees the dict's table, which deletions do not shrink
+        if self.ttl_started_at:
+            self.ttl_started_at.pop((partition, key), None)
+            if not self.ttl_started_at:
+                self.ttl_started_at.clear()  # frees the dict's table, which deletions do not shrink
 
     def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
         """Delete each register that holds no value and whose accepted ballot is the given one.
@@ -337,7 +349,7 @@ class Acceptor:
         The partition's floor takes over the register's promise, operation ids and version number.
         """
         rows: list[Row] = []
-        floors: dict[int, list[tuple[bytes, bytes, int]]] = {}
+        watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}
         for (partition, key), ballot in zip(places, ballots, strict=True):
             encoded = self.registers.maps[partition].get(key)
             if encoded is None or not self.votes_for(partition):
@@ -345,16 +357,18 @@ class Acceptor:
             promised, accepted, content = split_register(encoded)
             if accepted == ballot and not has_value(content):
                 rows.append((partition, key, None))
-                floors.setdefault(partition, []).append((promised, *history_of(content)))
-        for partition, of_keys in floors.items():
-            memory, removed = self.memory(partition), Floor(*map(max, zip(*of_keys, strict=True)))
-            rows.append(self.store(partition, memory._replace(floor=memory.floor.merged(removed))))
+                watermarks.setdefault(partition, []).append((promised, *history_of(content)))
+        for partition, of_keys in watermarks.items():
+            meta, removed = self.meta(partition), Watermark(*map(max, zip(*of_keys, strict=True)))
+            rows.append(
+                self.store(partition, meta._replace(watermark=meta.watermark.merged(removed)))
+            )
         return [self.registers.put(rows)] if rows else []
 
     def _vote(
         self,
         place: KeyRef,
-        memory: PartitionMeta,
+        meta: PartitionMeta,
         request: BallotRequest,
         rows: list[Row],
         now_ms: int,
@@ -365,37 +379,37 @@ class Acceptor:
             # Each ballot is promised only once, so two proposers may safely create the same one. A
             # ballot of other lines is refused, because an heir does not know their promises.
             is_free = ballot > promised or (ballot == promised and content is not None)
-            if not is_free or not has_lines(ballot, memory.lines):
+            if not is_free or not has_acceptor_ids(ballot, meta.acceptor_ids):
                 return KeyVote(False, promised=promised)
             promised = ballot
             if content is not None:
                 accepted, held = ballot, content
                 rows.append((*place, encode_register(following or ballot, accepted, held)))
             else:
-                self._promise(place, memory, ballot, encode_register(ballot, accepted, held), rows)
+                self._promise(place, meta, ballot, encode_register(ballot, accepted, held), rows)
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
-        if self.first_seen and self.is_estimated(place):
+        if self.ttl_started_at and self.is_estimated(place):
             age_ms = ~age_ms
-        floor = memory.floor.to_bytes() if accepted == NO_BALLOT else b""
-        if memory.cutoff and accepted == NO_BALLOT:  # the key's tombstone may have been removed
-            accepted, held = memory.cutoff, memory.floor.content.to_bytes()
+        watermark = meta.watermark.to_bytes() if accepted == NO_BALLOT else b""
+        if meta.cutoff and accepted == NO_BALLOT:  # the key's tombstone may have been removed
+            accepted, held = meta.cutoff, meta.watermark.content.to_bytes()
         shown = None if accepted == sender_accepted or content is not None else held
-        return KeyVote(True, b"", promised, accepted, shown, age_ms, floor)
+        return KeyVote(True, b"", promised, accepted, shown, age_ms, watermark)
 
     def _promise(
         self,
         place: KeyRef,
-        memory: PartitionMeta,
+        meta: PartitionMeta,
         ballot: bytes,
         register: bytes,
         rows: list[Row],
     ) -> None:
         # A promise up to the reserved ballot normally needs no log record of its own.
-        if ballot > memory.reserved:
+        if ballot > meta.reserved:
             reserved = make_ballot(
-                memory.lines, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
+                meta.acceptor_ids, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
             )
-            rows.append(self.store(place[0], memory._replace(reserved=reserved)))
+            rows.append(self.store(place[0], meta._replace(reserved=reserved)))
         if not self.registers.promise(place, register):
             rows.append((*place, register))
 

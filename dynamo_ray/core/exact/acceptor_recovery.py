@@ -21,13 +21,19 @@ from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
     accepted_in,
+    acceptor_id_of,
     decode_register,
-    line_of,
     make_ballot,
-    with_new_line,
+    with_new_acceptor_id,
 )
 from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
-from dynamo_ray.core.exact.metadata import META_KEY, Floor, PartitionMeta, decode_meta, encode_held
+from dynamo_ray.core.exact.metadata import (
+    META_KEY,
+    PartitionMeta,
+    Watermark,
+    decode_meta,
+    encode_voting_as,
+)
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
@@ -43,16 +49,16 @@ VOTES_MISSING = Refused(
 )
 
 
-class Heir:
-    def __init__(self, lines: bytes, now_ms: int) -> None:
-        self.lines = lines
+class Recovery:
+    def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
+        self.acceptor_ids = acceptor_ids
         self.since_ms = now_ms
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
         self.open_requests: dict[bytes, RecoverRegisters] = {}
         """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
-        self.memory: PartitionMeta | None = None
+        self.meta: PartitionMeta | None = None
         self._with_cutoff: list[
             tuple[bytes, RecoveredRegisters, bytes]
         ] = []  # `after`, page and cutoff
@@ -61,12 +67,12 @@ class Heir:
             tuple[bytes, bytes, RecoveredRegisters]
         ] = []  # at N = 1: node, `after` and page
 
-    def add_current_spares(self, own: Floor) -> None:
+    def add_current_spares(self, own: Watermark) -> None:
         """Add the pages in `spares`, except those from before a removal of tombstones."""
-        floors = [decode_meta(page.memory).floor for *_, page in self.spares]
-        for floor, spare in zip(floors, self.spares, strict=True):
-            is_behind = any(floor != other == floor.merged(other) for other in floors)
-            if not is_behind and floor.merged(own) == floor:
+        watermarks = [decode_meta(page.meta).watermark for *_, page in self.spares]
+        for watermark, spare in zip(watermarks, self.spares, strict=True):
+            is_behind = any(watermark != other == watermark.merged(other) for other in watermarks)
+            if not is_behind and watermark.merged(own) == watermark:
                 self.add_page(*spare)
 
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
@@ -74,17 +80,17 @@ class Heir:
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
                 self.registers[key] = register
-        memory = decode_meta(page.memory)
-        before = self.memory or PartitionMeta(self.lines)
+        meta = decode_meta(page.meta)
+        before = self.meta or PartitionMeta(self.acceptor_ids)
         # A node that has lost votes may lack a register for another reason than a compaction.
-        cutoff = memory.cutoff if memory.held else NO_BALLOT
+        cutoff = meta.cutoff if meta.voting_as else NO_BALLOT
         if cutoff:
             self._with_cutoff.append((after, page, cutoff))
-        floor = memory.floor.merged(before.floor)
+        watermark = meta.watermark.merged(before.watermark)
         # A cutoff holds only for a copy that began after it was set, and that is complete.
         first = self._first_cutoffs.setdefault(node, cutoff)
         cutoff = max(first, before.cutoff) if page.last else before.cutoff
-        self.memory = memory._replace(floor=floor, cutoff=cutoff)
+        self.meta = meta._replace(watermark=watermark, cutoff=cutoff)
 
     def drop_removed(self) -> None:
         """Drop the outdated registers of keys whose tombstones a compaction has removed."""
@@ -105,7 +111,7 @@ class VoteRecovery:
         self._acceptor = acceptor
         self._ring = ring
         self._page_bytes = page_bytes
-        self._heirs: dict[int, Heir] = {}
+        self._recoveries: dict[int, Recovery] = {}
         self._begun: dict[int, bytes] = {}  # partition -> the line that this run began
         self._id = b""
         self._accepts_loss: set[int] = set()
@@ -120,9 +126,9 @@ class VoteRecovery:
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
-        for partition in list(self._heirs):
+        for partition in list(self._recoveries):
             if before.owners(partition) != ring.owners(partition):
-                del self._heirs[partition]
+                del self._recoveries[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         """Allow this node to recover its lost votes in `partitions` even if writes are lost.
@@ -132,56 +138,59 @@ class VoteRecovery:
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost
         for partition in lost:
-            self._heirs.pop(partition, None)
+            self._recoveries.pop(partition, None)
         return lost
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:
         if not self._id:
             return []
         without_votes = self._acceptor.without_votes
-        for partition in self._heirs.keys() - without_votes:
-            del self._heirs[partition]
+        for partition in self._recoveries.keys() - without_votes:
+            del self._recoveries[partition]
         out: list[Any] = []
-        due = sorted(without_votes - self._heirs.keys())
-        for partition in due[: max(0, MAX_RECOVERIES - len(self._heirs))]:
+        due = sorted(without_votes - self._recoveries.keys())
+        for partition in due[: max(0, MAX_RECOVERIES - len(self._recoveries))]:
             out += self._begin(partition, now_ms)
-        for partition, heir in list(self._heirs.items()):
-            if self._has_all_that_remains(partition, heir):
-                out.append(self._recover_with_loss(partition, heir))
-            elif now_ms - heir.since_ms > RETRY_MS:
-                heir.since_ms = now_ms
-                out += self._request_from_others(partition, heir, unreachable)
+        for partition, recovery in list(self._recoveries.items()):
+            if self._has_all_that_remains(partition, recovery):
+                out.append(self._recover_with_loss(partition, recovery))
+            elif now_ms - recovery.since_ms > RETRY_MS:
+                recovery.since_ms = now_ms
+                out += self._request_from_others(partition, recovery, unreachable)
         return out
 
     def has_sent(self, request: Any) -> bool:
         return isinstance(request, RecoverRegisters)
 
     def on_peer(self, node: bytes, request: RecoverRegisters, reply: Any, now_ms: int) -> list[Any]:
-        partition, heir = request.partition, self._heirs.get(request.partition)
-        if heir is None or heir.open_requests.get(node) is not request:
+        partition, recovery = request.partition, self._recoveries.get(request.partition)
+        if recovery is None or recovery.open_requests.get(node) is not request:
             return []
-        del heir.open_requests[node]
+        del recovery.open_requests[node]
         if not isinstance(reply, RecoveredRegisters) or not is_valid_page(
-            reply.registers, reply.memory
+            reply.registers, reply.meta
         ):
             return []
-        with_lines = self._acceptor.merge_lines(partition, reply.lines)
-        if reply.lines or self._acceptor.memory(partition).lines != heir.lines:
-            del self._heirs[partition]
-            return [self._acceptor.registers.put(with_lines)] if with_lines else []
+        with_acceptor_ids = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
+        if (
+            reply.acceptor_ids
+            or self._acceptor.meta(partition).acceptor_ids != recovery.acceptor_ids
+        ):
+            del self._recoveries[partition]
+            return [self._acceptor.registers.put(with_acceptor_ids)] if with_acceptor_ids else []
         if self._ring.copies == 1:
-            heir.spares.append((node, request.after, reply))
+            recovery.spares.append((node, request.after, reply))
         else:
-            heir.add_page(node, request.after, reply)
-        heir.since_ms = now_ms
+            recovery.add_page(node, request.after, reply)
+        recovery.since_ms = now_ms
         if not reply.last:
-            heir.after[node] = reply.keys[-1]
-            return self._request(partition, heir, node)
-        heir.copied.add(node)
-        if self._has_all_that_remains(partition, heir):
-            return [self._recover_with_loss(partition, heir)]
-        is_enough = not self._may_lose(partition) and len(heir.copied) >= self.needed
-        return [self._begin_voting(partition, heir)] if is_enough else []
+            recovery.after[node] = reply.keys[-1]
+            return self._request(partition, recovery, node)
+        recovery.copied.add(node)
+        if self._has_all_that_remains(partition, recovery):
+            return [self._recover_with_loss(partition, recovery)]
+        is_enough = not self._may_lose(partition) and len(recovery.copied) >= self.needed
+        return [self._begin_voting(partition, recovery)] if is_enough else []
 
     def _may_lose(self, partition: int) -> bool:
         return self._ring.copies == 1 or partition in self._accepts_loss
@@ -192,26 +201,28 @@ class VoteRecovery:
         nodes = ring.owners(partition) if ring.copies > 1 else [one.node for one in ring.members]
         return [node for node in nodes if node != self._me]
 
-    def _has_all_that_remains(self, partition: int, heir: Heir) -> bool:
+    def _has_all_that_remains(self, partition: int, recovery: Recovery) -> bool:
         # Wait for all of them: one that was unreachable may have what the others lack.
-        return self._may_lose(partition) and heir.copied.issuperset(self._sources(partition))
+        return self._may_lose(partition) and recovery.copied.issuperset(self._sources(partition))
 
-    def on_inherit(self, to: Any, message: RecoverRegisters) -> list[PersistVotes | Reply]:
+    def on_recover_registers(
+        self, to: Any, message: RecoverRegisters
+    ) -> list[PersistVotes | Reply]:
         """Answer an heir's request for a page of this node's registers."""
         # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
-        rows = acceptor.merge_lines(partition, message.lines)
+        rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
         out: list[PersistVotes | Reply] = [acceptor.registers.put(rows)] if rows else []
-        memory = acceptor.memory(partition)
-        if memory.lines != message.lines:
-            reply: Any = RecoveredRegisters([], [], b"", memory.lines, True)
+        meta = acceptor.meta(partition)
+        if meta.acceptor_ids != message.acceptor_ids:
+            reply: Any = RecoveredRegisters([], [], b"", meta.acceptor_ids, True)
         elif not acceptor.votes_for(partition) and not message.accepts_loss:
             reply = VOTES_MISSING
-        elif self._ring.copies == 1 and not memory.held:  # at most the rest of a failed move
-            reply = RecoveredRegisters([], [], memory.to_bytes(), b"", True)
+        elif self._ring.copies == 1 and not meta.voting_as:  # at most the rest of a failed move
+            reply = RecoveredRegisters([], [], meta.to_bytes(), b"", True)
         else:
             keys, registers, is_last = self._page(partition, message.after)
-            reply = RecoveredRegisters(keys, registers, memory.to_bytes(), b"", is_last)
+            reply = RecoveredRegisters(keys, registers, meta.to_bytes(), b"", is_last)
         return [*out, *acceptor.registers.reply_after_all(to, reply)]
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
@@ -229,73 +240,77 @@ class VoteRecovery:
     def _begin(self, partition: int, now_ms: int) -> Iterator[Any]:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
-        memory, copy = acceptor.memory(partition), owned[0] % self._ring.copies
-        if line_of(memory.lines, copy) != self._begun.get(partition):
-            lines = with_new_line(memory.lines, copy, self._id)
-            memory = memory._replace(lines=lines, held=b"")
-            self._begun[partition] = line_of(lines, copy)
-            yield acceptor.registers.put([acceptor.store(partition, memory)])
-        self._heirs[partition] = heir = Heir(memory.lines, now_ms)
-        if self._has_all_that_remains(partition, heir):
-            yield self._recover_with_loss(partition, heir)
+        meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
+        if acceptor_id_of(meta.acceptor_ids, copy) != self._begun.get(partition):
+            acceptor_ids = with_new_acceptor_id(meta.acceptor_ids, copy, self._id)
+            meta = meta._replace(acceptor_ids=acceptor_ids, voting_as=b"")
+            self._begun[partition] = acceptor_id_of(acceptor_ids, copy)
+            yield acceptor.registers.put([acceptor.store(partition, meta)])
+        self._recoveries[partition] = recovery = Recovery(meta.acceptor_ids, now_ms)
+        if self._has_all_that_remains(partition, recovery):
+            yield self._recover_with_loss(partition, recovery)
         else:
-            yield from self._request_from_others(partition, heir, frozenset())
+            yield from self._request_from_others(partition, recovery, frozenset())
 
     def _request_from_others(
-        self, partition: int, heir: Heir, unreachable: frozenset[bytes]
+        self, partition: int, recovery: Recovery, unreachable: frozenset[bytes]
     ) -> Iterator[Any]:
         # Pending requests are not repeated, because they time out by themselves.
-        skipped = {*heir.copied, *heir.open_requests, *unreachable}
+        skipped = {*recovery.copied, *recovery.open_requests, *unreachable}
         for node in self._sources(partition):
             if node not in skipped:
-                yield from self._request(partition, heir, node)
+                yield from self._request(partition, recovery, node)
 
-    def _request(self, partition: int, heir: Heir, node: bytes) -> list[Any]:
-        after, accepts_loss = heir.after.get(node, b""), self._may_lose(partition)
-        heir.open_requests[node] = request = RecoverRegisters(
-            partition, heir.lines, after, accepts_loss
+    def _request(self, partition: int, recovery: Recovery, node: bytes) -> list[Any]:
+        after, accepts_loss = recovery.after.get(node, b""), self._may_lose(partition)
+        recovery.open_requests[node] = request = RecoverRegisters(
+            partition, recovery.acceptor_ids, after, accepts_loss
         )
         return [Send(node, request)]
 
-    def _recover_with_loss(self, partition: int, heir: Heir) -> PersistVotes:
+    def _recover_with_loss(self, partition: int, recovery: Recovery) -> PersistVotes:
         """Rebuild lost votes from the registers that survive, accepting that writes may be lost."""
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != META_KEY]
-        memory = self._acceptor.memory(partition)
-        page = RecoveredRegisters(keys, [own[key] for key in keys], memory.to_bytes(), b"", True)
-        heir.add_current_spares(memory.floor)
-        heir.add_page(self._me, b"", page)
-        heir.drop_removed()
-        assert heir.memory is not None
-        floor, ballot = heir.memory.floor, make_ballot(heir.lines, 0, self._me)
-        heir.memory = heir.memory._replace(
-            floor=floor._replace(version=floor.version + VERSION_GAP)
+        meta = self._acceptor.meta(partition)
+        page = RecoveredRegisters(keys, [own[key] for key in keys], meta.to_bytes(), b"", True)
+        recovery.add_current_spares(meta.watermark)
+        recovery.add_page(self._me, b"", page)
+        recovery.drop_removed()
+        assert recovery.meta is not None
+        watermark, ballot = recovery.meta.watermark, make_ballot(recovery.acceptor_ids, 0, self._me)
+        recovery.meta = recovery.meta._replace(
+            watermark=watermark._replace(version=watermark.version + VERSION_GAP)
         )
-        for key, register in heir.registers.items():
+        for key, register in recovery.registers.items():
             content = decode_content(decode_register(register).content)
             later = content._replace(version=content.version + VERSION_GAP).to_bytes()
-            heir.registers[key] = Register(ballot, ballot, later).to_bytes()
-        return self._begin_voting(partition, heir)
+            recovery.registers[key] = Register(ballot, ballot, later).to_bytes()
+        return self._begin_voting(partition, recovery)
 
-    def _begin_voting(self, partition: int, heir: Heir) -> PersistVotes:
+    def _begin_voting(self, partition: int, recovery: Recovery) -> PersistVotes:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
-        assert owned is not None and heir.memory is not None
-        line = line_of(heir.lines, owned[0] % self._ring.copies)
-        held, floor, cutoff = encode_held(*owned, line), heir.memory.floor, heir.memory.cutoff
-        memory = PartitionMeta(heir.lines, held, floor, cutoff=cutoff)
-        heir.drop_removed()
+        assert owned is not None and recovery.meta is not None
+        acceptor_id = acceptor_id_of(recovery.acceptor_ids, owned[0] % self._ring.copies)
+        voting_as, watermark, cutoff = (
+            encode_voting_as(*owned, acceptor_id),
+            recovery.meta.watermark,
+            recovery.meta.cutoff,
+        )
+        meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)
+        recovery.drop_removed()
         stored = acceptor.registers.maps[partition]
         rows: list[tuple[int, bytes, bytes | None]] = [
             (partition, key, None)
             for key in list(stored)
-            if key != META_KEY and key not in heir.registers
+            if key != META_KEY and key not in recovery.registers
         ]
-        for key, register in heir.registers.items():
+        for key, register in recovery.registers.items():
             _, accepted, content = decode_register(register)
             rows.append((partition, key, Register(accepted, accepted, content).to_bytes()))
-        rows.append(acceptor.store(partition, memory))
-        del self._heirs[partition]
+        rows.append(acceptor.store(partition, meta))
+        del self._recoveries[partition]
         self._accepts_loss.discard(partition)
         self._begun.pop(partition, None)  # a later recovery must begin a new line
         return acceptor.registers.put(rows)

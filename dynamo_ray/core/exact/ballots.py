@@ -15,49 +15,56 @@ import struct
 from functools import lru_cache
 from typing import NamedTuple
 
-LINE_BYTES = 12
+ACCEPTOR_ID_BYTES = 12
 NUMBER = struct.Struct(">I")
 COUNT = struct.Struct(">Q")
 LENGTH = struct.Struct(">H")
 NO_BALLOT = b""
 
 
-def initial_lines(copies: int) -> bytes:
-    return bytes(LINE_BYTES * copies)
+def initial_acceptor_ids(copies: int) -> bytes:
+    return bytes(ACCEPTOR_ID_BYTES * copies)
 
 
-def line_of(lines: bytes, copy: int) -> bytes:
-    return lines[LINE_BYTES * copy : LINE_BYTES * (copy + 1)]
+def acceptor_id_of(acceptor_ids: bytes, copy: int) -> bytes:
+    return acceptor_ids[ACCEPTOR_ID_BYTES * copy : ACCEPTOR_ID_BYTES * (copy + 1)]
 
 
 @lru_cache(maxsize=1024)
-def merged_lines(one: bytes, other: bytes) -> bytes:
+def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
     if one == other or not other:
         return one
     if not one:
         return other
-    starts = range(0, len(one), LINE_BYTES)
-    both = b"".join(max(one[at : at + LINE_BYTES], other[at : at + LINE_BYTES]) for at in starts)
+    starts = range(0, len(one), ACCEPTOR_ID_BYTES)
+    both = b"".join(
+        max(one[at : at + ACCEPTOR_ID_BYTES], other[at : at + ACCEPTOR_ID_BYTES]) for at in starts
+    )
     return one if both == one else both
 
 
-def with_new_line(lines: bytes, index: int, line_id: bytes) -> bytes:
-    """Return a partition's `lines` (vote history ids) with a new line for its `index`-th slot."""
-    (number,) = NUMBER.unpack_from(line_of(lines, index))
-    start = LINE_BYTES * index
-    return lines[:start] + NUMBER.pack(number + 1) + line_id + lines[start + LINE_BYTES :]
+def with_new_acceptor_id(acceptor_ids: bytes, index: int, suffix: bytes) -> bytes:
+    """Return a partition's `acceptor_ids` (vote history ids) with a new line for its `index`-th slot."""
+    (number,) = NUMBER.unpack_from(acceptor_id_of(acceptor_ids, index))
+    start = ACCEPTOR_ID_BYTES * index
+    return (
+        acceptor_ids[:start]
+        + NUMBER.pack(number + 1)
+        + suffix
+        + acceptor_ids[start + ACCEPTOR_ID_BYTES :]
+    )
 
 
-def make_ballot(lines: bytes, number: int, node: bytes) -> bytes:
-    return lines + COUNT.pack(number) + node
+def make_ballot(acceptor_ids: bytes, number: int, node: bytes) -> bytes:
+    return acceptor_ids + COUNT.pack(number) + node
 
 
 def ballot_counter(ballot: bytes) -> int:
     return int(COUNT.unpack_from(ballot, len(ballot) - 16)[0]) if ballot else 0
 
 
-def has_lines(ballot: bytes, lines: bytes) -> bool:
-    return len(ballot) == len(lines) + 16 and ballot.startswith(lines)
+def has_acceptor_ids(ballot: bytes, acceptor_ids: bytes) -> bool:
+    return len(ballot) == len(acceptor_ids) + 16 and ballot.startswith(acceptor_ids)
 
 
 class Register(NamedTuple):

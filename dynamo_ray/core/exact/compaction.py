@@ -21,7 +21,7 @@ from typing import Any
 
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.metadata import EMPTY_FLOOR, decode_floor
+from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.messages.exact import (
     Ballots,
@@ -65,9 +65,9 @@ class Compaction:
         self._cutoff = cutoff
         self._copies = copies
         self._page_bytes = page_bytes
-        self._lines = acceptor.memory(partition).lines
+        self._acceptor_ids = acceptor.meta(partition).acceptor_ids
         self._listed: dict[bytes, dict[bytes, bytes]] = {node: {} for node in nodes}
-        self._floor = EMPTY_FLOOR
+        self._watermark = EMPTY_WATERMARK
         self._open_requests: dict[bytes, ListBallots | SetCutoff] = {}
         self._disputed: list[bytes] = []
         self._repairing = self._failures = 0
@@ -97,7 +97,9 @@ class Compaction:
         return self._end() if self._failures > MAX_REPAIR_FAILURES else self._repair()
 
     def _list(self, node: bytes, after: bytes) -> Send:
-        return self._ask(node, ListBallots(self._partition, self._lines, self._cutoff, after))
+        return self._ask(
+            node, ListBallots(self._partition, self._acceptor_ids, self._cutoff, after)
+        )
 
     def _ask(self, node: bytes, request: ListBallots | SetCutoff) -> Send:
         self._open_requests[node] = request
@@ -106,7 +108,7 @@ class Compaction:
     def _on_page(self, node: bytes, page: Any) -> list[Any]:
         if isinstance(page, Ballots):
             self._listed[node].update(zip(page.keys, page.ballots, strict=True))
-            self._floor = self._floor.merged(decode_floor(page.floor))
+            self._watermark = self._watermark.merged(decode_watermark(page.watermark))
             if not page.last:
                 return [self._list(node, page.keys[-1])]
         else:
@@ -132,13 +134,13 @@ class Compaction:
         del self._disputed[-REPAIR_KEYS:]
         self.step, self._repairing, self._has_failed = Step.REPAIRING, len(keys), False
         nodes = list(self._listed)
-        return self._remover.repair(self._partition, self._lines, self._cutoff, nodes, keys)
+        return self._remover.repair(self._partition, self._acceptor_ids, self._cutoff, nodes, keys)
 
     def _set_cutoff(self) -> list[Any]:
         self.step = Step.SETTING
         has_all = len(self._listed) == self._copies
-        floor = self._floor.to_bytes()
-        request = SetCutoff(self._partition, self._lines, self._cutoff, floor, has_all)
+        watermark = self._watermark.to_bytes()
+        request = SetCutoff(self._partition, self._acceptor_ids, self._cutoff, watermark, has_all)
         return [self._ask(node, request) for node in self._listed]
 
     def _forget(self) -> list[Any]:

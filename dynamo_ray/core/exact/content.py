@@ -15,8 +15,8 @@ from dynamo_ray.core.messages.exact import (
     IF_INTEGER,
     IF_PRESENT,
     OPERATIONS,
-    End,
     Kind,
+    Outcome,
     if_absent_since,
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -33,8 +33,8 @@ NO_SUM = -(1 << 63)
 # stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
 LIFETIME = struct.Struct(">9xQ16s")  # of a HEAD
-# The flags are 0 without a value. Earlier releases test only that, and so ignore PUNCTUAL.
-HAS_VALUE, PUNCTUAL = 1, 2
+# The flags are 0 without a value. Earlier releases test only that, and so ignore NO_MARGIN.
+HAS_VALUE, NO_MARGIN = 1, 2
 # ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
 # of an add.
 ENTRY = struct.Struct(">16sIBQq")
@@ -60,10 +60,10 @@ class ExactOperation(NamedTuple):
 class Result(NamedTuple):
     """The result of an operation on an exact key: a status, the key's version number and value.
 
-    The status (`end`) is None if the operation was refused as too old to be checked for duplicates.
+    The outcome is None if the operation was refused as too old to be checked for duplicates.
     """
 
-    end: End | None
+    outcome: Outcome | None
     version: int = 0
     value: bytes | None = None
 
@@ -76,7 +76,7 @@ class Content(NamedTuple):
     """The id of the operation that set the lifetime. Unlike a version, it is always unique."""
     forgotten: bytes = NO_ID
     done: bytes = b""
-    is_punctual: bool = False
+    has_no_margin: bool = False
     """True if the value expires on time. Otherwise its lifetime is a lease, which may end late."""
 
     @property
@@ -89,14 +89,14 @@ class Content(NamedTuple):
         return self.value is not None or bool(self.done)
 
     def is_expired(self, age_ms: int) -> bool:
-        return self.value is not None and is_over(self.ttl_ms, self.is_punctual, age_ms)
+        return self.value is not None and is_over(self.ttl_ms, self.has_no_margin, age_ms)
 
     def with_ids(self, forgotten: bytes, done: bytes) -> Content:
-        value, version, ttl_ms, since, _, _, is_punctual = self
-        return Content(value, version, ttl_ms, since, forgotten, done, is_punctual)
+        value, version, ttl_ms, since, _, _, has_no_margin = self
+        return Content(value, version, ttl_ms, since, forgotten, done, has_no_margin)
 
     def to_bytes(self) -> bytes:
-        flags = 0 if self.value is None else HAS_VALUE | PUNCTUAL * self.is_punctual
+        flags = 0 if self.value is None else HAS_VALUE | NO_MARGIN * self.has_no_margin
         count = len(self.done) // ENTRY.size
         head = HEAD.pack(flags, self.version, self.ttl_ms, self.since, self.forgotten, count)
         return b"".join((head, self.done, self.value or b""))
@@ -139,19 +139,19 @@ def lifetime_of(content: bytes) -> tuple[int, bytes]:
     return (ttl_ms, since) if ttl_ms else (0, NO_ID)
 
 
-def is_punctual(content: bytes) -> bool:
+def has_no_margin(content: bytes) -> bool:
     """Return whether an encoded content has a value with a punctual lifetime."""
     return bool(content) and content[0] > HAS_VALUE
 
 
-def is_over(ttl_ms: int, is_punctual: bool, age_ms: int) -> bool:
+def is_over(ttl_ms: int, has_no_margin: bool, age_ms: int) -> bool:
     """Return whether a lifetime has ended, once an owner has timed it for `age_ms`."""
-    return ttl_ms > 0 and age_ms >= lifetime_end_ms(ttl_ms, is_punctual)
+    return ttl_ms > 0 and age_ms >= lifetime_end_ms(ttl_ms, has_no_margin)
 
 
-def lifetime_end_ms(ttl_ms: int, is_punctual: bool) -> int:
+def lifetime_end_ms(ttl_ms: int, has_no_margin: bool) -> int:
     """Return the lowest age at which a lifetime has ended."""
-    return (ttl_ms if is_punctual else int(ttl_ms * MAX_DRIFT)) + 1
+    return (ttl_ms if has_no_margin else int(ttl_ms * MAX_DRIFT)) + 1
 
 
 def last_write_ms(content: bytes) -> int:
@@ -169,46 +169,46 @@ def expired(content: Content) -> Content:
 def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
     """Apply an operation. Return the new content (the same object if unchanged) and the result."""
     if operation.kind == Kind.GET:
-        return content, Result(End.DONE, content.shown, content.value)
+        return content, Result(Outcome.DONE, content.shown, content.value)
     if operation.kind == Kind.INSPECT:
         shown = content.with_ids(NO_ID, b"") if content.has_history else Content()
-        return content, Result(End.DONE, content.shown, shown.to_bytes())
+        return content, Result(Outcome.DONE, content.shown, shown.to_bytes())
     earlier = _stored_result(content, operation.id)
     if earlier is not None:
         return content, earlier
     if _may_be_forgotten(content, operation.id):
         return content, Result(None)
     written = _apply_write(content, operation)
-    if isinstance(written, End):
+    if isinstance(written, Outcome):
         refusal = Result(written, content.shown, content.value)
         # A refused retry is stored, so that a delayed duplicate gets the same result.
         return _with_result(content, operation, refusal) if operation.again else content, refusal
     total = written.value if OPERATIONS[operation.kind].is_numeric else None
-    result = Result(End.DONE, written.version, total)
+    result = Result(Outcome.DONE, written.version, total)
     return _with_result(written, operation, result), result
 
 
-def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
+def _apply_write(content: Content, operation: ExactOperation) -> Content | Outcome:
     kind, given, condition, ttl_ms, id_, *_ = operation
     definition, version = OPERATIONS.get(kind), content.version + 1
     if definition is None or definition.new_value is None:
-        return End.REFUSED
+        return Outcome.REFUSED
     if kind == Kind.RESTORE:
         if content.has_history and content.version >= (condition or 0):
-            return End.REFUSED
+            return Outcome.REFUSED
         version = max(version, (condition or 0) + VERSION_GAP)
     elif condition is not None and not _is_met(condition, content):
-        return End.REFUSED
+        return Outcome.REFUSED
     value = definition.new_value(content.value, given)
-    if isinstance(value, End):
+    if isinstance(value, Outcome):
         return value
     if value is None:
         return Content(None, version, 0, NO_ID, content.forgotten, content.done)
     keeps_lifetime = content.value is not None if definition.keeps_ttl else ttl_ms == KEEP_TTL
     if keeps_lifetime:
         return Content(value, version, *content[2:])
-    since, is_punctual = (id_, definition.for_redis) if ttl_ms else (NO_ID, False)
-    return Content(value, version, ttl_ms, since, content.forgotten, content.done, is_punctual)
+    since, has_no_margin = (id_, definition.for_redis) if ttl_ms else (NO_ID, False)
+    return Content(value, version, ttl_ms, since, content.forgotten, content.done, has_no_margin)
 
 
 def _is_met(condition: int, content: Content) -> bool:
@@ -230,10 +230,12 @@ def _stored_result(content: Content, id_: bytes) -> Result | None:
         at = done.find(id_, at + 1)
     if at < 0:
         return None
-    *_, end, version, total = ENTRY.unpack_from(done, at)
-    if end != End.DONE:  # include the value only if it has not changed since the refusal
-        return Result(End(end), version, content.value if version == content.shown else None)
-    return Result(End.DONE, version, b"%d" % total if total != NO_SUM else None)
+    *_, outcome, version, total = ENTRY.unpack_from(done, at)
+    if outcome != Outcome.DONE:  # include the value only if it has not changed since the refusal
+        return Result(
+            Outcome(outcome), version, content.value if version == content.shown else None
+        )
+    return Result(Outcome.DONE, version, b"%d" % total if total != NO_SUM else None)
 
 
 def _may_be_forgotten(content: Content, id_: bytes) -> bool:
@@ -254,13 +256,13 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
 
 
 def _with_result(content: Content, operation: ExactOperation, result: Result) -> Content:
-    is_sum = result.end == End.DONE and result.value is not None
+    is_sum = result.outcome == Outcome.DONE and result.value is not None
     total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
-    assert result.end is not None
+    assert result.outcome is not None
     (began_ms,) = TIME.unpack_from(id_)
     settled_ms = max(operation.settled_ms, _settled_ms(content.done, id_))
     before_ms = max(0, min(began_ms - settled_ms, BEFORE_MS_MAX))
-    entry = ENTRY.pack(id_, before_ms, result.end, result.version, total)
+    entry = ENTRY.pack(id_, before_ms, result.outcome, result.version, total)
     return content.with_ids(content.forgotten, content.done + entry)
 
 

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor, Row
-from dynamo_ray.core.exact.ballots import accepted_in, has_lines
+from dynamo_ray.core.exact.ballots import accepted_in, has_acceptor_ids
 from dynamo_ray.core.exact.compaction import Compaction, Step
-from dynamo_ray.core.exact.metadata import META_KEY, decode_floor
+from dynamo_ray.core.exact.metadata import META_KEY, decode_watermark
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
@@ -78,8 +78,8 @@ class Compactor:
         acceptor, ring, nodes = self._acceptor, self._ring, self._nodes(partition, unreachable)
         stored = acceptor.registers.maps[partition]
         ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
-        self._proposer.on_promised(max([acceptor.memory(partition).cutoff, *ballots]))
-        cutoff = self._proposer.next_ballot(acceptor.memory(partition).lines)
+        self._proposer.on_promised(max([acceptor.meta(partition).cutoff, *ballots]))
+        cutoff = self._proposer.next_ballot(acceptor.meta(partition).acceptor_ids)
         # Before a restart, this node may have proposed a value under that very ballot.
         cutoff = cutoff[: -len(self._me)] + NO_NODE_ID
         self._running[partition] = compaction = Compaction(
@@ -114,8 +114,12 @@ class Compactor:
     def on_request(self, to: Any, request: ListBallots | SetCutoff) -> list[Any]:
         acceptor, partition = self._acceptor, request.partition
         self._is_asked = True
-        has_votes = acceptor.votes_for(partition) and acceptor.voting[partition] == request.lines
-        if not (self.is_enabled and has_votes and has_lines(request.cutoff, request.lines)):
+        has_votes = (
+            acceptor.votes_for(partition) and acceptor.voting[partition] == request.acceptor_ids
+        )
+        if not (
+            self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, request.acceptor_ids)
+        ):
             return [Reply(to, CANNOT_COMPACT)]
         reply: Any
         if isinstance(request, ListBallots):
@@ -128,23 +132,23 @@ class Compactor:
 
     def _page(self, request: ListBallots) -> Ballots:
         stored = self._acceptor.registers.maps[request.partition]
-        floor = self._acceptor.memory(request.partition).floor.to_bytes()
+        watermark = self._acceptor.meta(request.partition).watermark.to_bytes()
         keys, ballots, size = list[bytes](), list[bytes](), 0
         for key in sorted(key for key in stored if key > request.after):
             if size > self._page_bytes:
-                return Ballots(keys, ballots, floor, False)
+                return Ballots(keys, ballots, watermark, False)
             if ballot := accepted_in(stored[key]):
                 keys.append(key)
                 ballots.append(ballot)
                 size += len(key) + len(ballot)
-        return Ballots(keys, ballots, floor, True)
+        return Ballots(keys, ballots, watermark, True)
 
     def _set_cutoff(self, request: SetCutoff) -> list[Row]:
-        memory = self._acceptor.memory(request.partition)
+        meta = self._acceptor.meta(request.partition)
         # The floor must cover keys that other owners have removed and this one never had.
-        floor = memory.floor.merged(decode_floor(request.floor))
-        cutoff = max(memory.cutoff, request.cutoff)
+        watermark = meta.watermark.merged(decode_watermark(request.watermark))
+        cutoff = max(meta.cutoff, request.cutoff)
         if request.has_all_owners:
-            cutoff = memory.cutoff if memory.cutoff > request.cutoff else b""
-        changed = memory._replace(floor=floor, cutoff=cutoff)
-        return [] if changed == memory else [self._acceptor.store(request.partition, changed)]
+            cutoff = meta.cutoff if meta.cutoff > request.cutoff else b""
+        changed = meta._replace(watermark=watermark, cutoff=cutoff)
+        return [] if changed == meta else [self._acceptor.store(request.partition, changed)]

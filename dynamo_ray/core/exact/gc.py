@@ -26,8 +26,8 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import (
     ID_RETENTION_MS,
+    has_no_margin,
     has_value,
-    is_punctual,
     last_write_ms,
     lifetime_end_ms,
     lifetime_of,
@@ -251,7 +251,7 @@ class GarbageCollector:
             return Garbage.PROMISE, -ID_RETENTION_MS, ID_RETENTION_MS
         if ttl_ms:
             age_ms = acceptor.age_ms(partition, key, content, self._now_ms)
-            wait_ms = lifetime_end_ms(ttl_ms, is_punctual(content)) - age_ms
+            wait_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
             return Garbage.EXPIRED, wait_ms, rank * ID_RETENTION_MS
         wait_ms = last_write_ms(content) + 1 - self._remover.old_before_ms
         return Garbage.TOMBSTONE, wait_ms, rank * ID_RETENTION_MS

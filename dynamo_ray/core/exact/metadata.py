@@ -6,7 +6,7 @@
     reserved  an upper limit for the ballots that the node promised without logging them
     cutoff    the ballot under which keys without a register count as deleted (compaction.py)
 
-The node may vote only while `held` matches the current state of the slot that it owns.
+The node may vote only while `voting_as` matches the current state of the slot that it owns.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from dynamo_ray.core.exact.ballots import NO_BALLOT, line_of, merged_lines
+from dynamo_ray.core.exact.ballots import NO_BALLOT, acceptor_id_of, merged_acceptor_ids
 from dynamo_ray.core.exact.content import NO_ID, Content
 from dynamo_ray.core.membership.membership import Slot
 
@@ -24,10 +24,13 @@ META_KEY = b""
 """The key under which a partition's metadata is stored. Clients cannot use an empty key."""
 SIZES = struct.Struct(">HHHH")
 SLOT = struct.Struct(">BIQ")
-HELD, SEALED = 1, 2  # SEALED: a receiver has the votes, but may not use them until it owns the slot
+VOTING, COMMITTED = (
+    1,
+    2,
+)  # SEALED: a receiver has the votes, but may not use them until it owns the slot
 
 
-class Floor(NamedTuple):
+class Watermark(NamedTuple):
     """The highest promised ballot, operation id and version number among removed exact keys.
 
     A key without a register starts from these values.
@@ -37,12 +40,12 @@ class Floor(NamedTuple):
     id: bytes = NO_ID
     version: int = 0
 
-    def merged(self, other: Floor) -> Floor:
+    def merged(self, other: Watermark) -> Watermark:
         promised, id_ = max(self.promised, other.promised), max(self.id, other.id)
-        return Floor(promised, id_, max(self.version, other.version))
+        return Watermark(promised, id_, max(self.version, other.version))
 
     def to_bytes(self) -> bytes:
-        if self == EMPTY_FLOOR:
+        if self == EMPTY_WATERMARK:
             return b""
         return self.id + self.version.to_bytes(8, "big") + self.promised
 
@@ -51,28 +54,30 @@ class Floor(NamedTuple):
         return Content(version=self.version, forgotten=self.id)
 
 
-EMPTY_FLOOR = Floor()
+EMPTY_WATERMARK = Watermark()
 
 
-def decode_floor(data: bytes) -> Floor:
+def decode_watermark(data: bytes) -> Watermark:
     if not data:
-        return EMPTY_FLOOR
-    return Floor(data[24:], data[:16], int.from_bytes(data[16:24], "big"))
+        return EMPTY_WATERMARK
+    return Watermark(data[24:], data[:16], int.from_bytes(data[16:24], "big"))
 
 
 class PartitionMeta(NamedTuple):
-    lines: bytes
-    held: bytes = b""
-    floor: Floor = Floor()
+    acceptor_ids: bytes
+    voting_as: bytes = b""
+    watermark: Watermark = Watermark()
     reserved: bytes = NO_BALLOT
     cutoff: bytes = NO_BALLOT
 
     def to_bytes(self) -> bytes:
-        parts = self.lines, self.held, self.floor.to_bytes(), self.reserved
+        parts = self.acceptor_ids, self.voting_as, self.watermark.to_bytes(), self.reserved
         return b"".join((SIZES.pack(*map(len, parts)), *parts, self.cutoff))
 
     def holds(self, slot: int, generation: int, copy: int) -> bool:
-        return self.held == encode_held(slot, generation, line_of(self.lines, copy))
+        return self.voting_as == encode_voting_as(
+            slot, generation, acceptor_id_of(self.acceptor_ids, copy)
+        )
 
     def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
         """Return this metadata with the node's right to vote extended to `generation` of `slot`.
@@ -81,10 +86,13 @@ class PartitionMeta(NamedTuple):
         `index` is the slot's position among the partition's N slots.
         """
         # The node has them if it had them in the previous generation, or received them in a move.
-        line = line_of(self.lines, index)
-        before = encode_held(slot, generation - 1, line) if generation else b""
-        if self.held in (before, encode_held(slot, generation, line, SEALED)) and self.held:
-            return self._replace(held=encode_held(slot, generation, line))
+        acceptor_id = acceptor_id_of(self.acceptor_ids, index)
+        before = encode_voting_as(slot, generation - 1, acceptor_id) if generation else b""
+        if (
+            self.voting_as in (before, encode_voting_as(slot, generation, acceptor_id, COMMITTED))
+            and self.voting_as
+        ):
+            return self._replace(voting_as=encode_voting_as(slot, generation, acceptor_id))
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
@@ -92,24 +100,28 @@ class PartitionMeta(NamedTuple):
 
         `me` is this node's id, and `slots` holds each slot's current owner and generation.
         """
-        if self.held:
-            _, slot, generation = SLOT.unpack_from(self.held)
+        if self.voting_as:
+            _, slot, generation = SLOT.unpack_from(self.voting_as)
             now = slots.get(slot)
             if now is not None and now.owner != me and now.generation >= generation:
-                return self._replace(held=b"")
+                return self._replace(voting_as=b"")
         return self
 
-    def with_lines(self, lines: bytes) -> PartitionMeta:
-        merged = merged_lines(self.lines, lines)
-        return self if merged == self.lines else self._replace(lines=merged)
+    def with_acceptor_ids(self, acceptor_ids: bytes) -> PartitionMeta:
+        merged = merged_acceptor_ids(self.acceptor_ids, acceptor_ids)
+        return self if merged == self.acceptor_ids else self._replace(acceptor_ids=merged)
 
 
-def encode_held(slot: int, generation: int, line: bytes, how: int = HELD) -> bytes:
-    return SLOT.pack(how, slot, generation) + line
+def encode_voting_as(slot: int, generation: int, acceptor_id: bytes, how: int = VOTING) -> bytes:
+    return SLOT.pack(how, slot, generation) + acceptor_id
 
 
 def decode_meta(data: bytes) -> PartitionMeta:
     """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
     ends = list(accumulate(SIZES.unpack_from(data), initial=SIZES.size))
-    lines, held, floor, reserved = (data[start:end] for start, end in pairwise(ends))
-    return PartitionMeta(lines, held, decode_floor(floor), reserved, data[ends[-1] :])
+    acceptor_ids, voting_as, watermark, reserved = (
+        data[start:end] for start, end in pairwise(ends)
+    )
+    return PartitionMeta(
+        acceptor_ids, voting_as, decode_watermark(watermark), reserved, data[ends[-1] :]
+    )

@@ -21,7 +21,7 @@ from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
-from dynamo_ray.core.exact.vote_transfer import on_entrust
+from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import (
     FetchExact,
@@ -55,13 +55,13 @@ class ExactOwner:
         self._batch_bytes = settings.limits.batch_bytes
         self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
-        self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
+        self._recovery = VoteRecovery(me, self.acceptor, ring, page_bytes)
         self._spare = SpareVotes(self.acceptor)
         self._remover = Remover(me, self.acceptor, self._proposer, ring, page_bytes)
         self.compactor = Compactor(
             me, self.acceptor, self._proposer, self._remover, ring, page_bytes
         )
-        self._sweep = GarbageCollector(me, self.acceptor, self._remover, self.compactor, ring)
+        self._gc = GarbageCollector(me, self.acceptor, self._remover, self.compactor, ring)
         self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
@@ -74,7 +74,7 @@ class ExactOwner:
         `unsure` lists the partitions in which the node may have lost votes. `is_new` is True if the
         node has never voted, and so has no votes to recover.
         """
-        out = self.acceptor.mark_incomplete(unsure)
+        out = self.acceptor.stop_voting(unsure)
         self._placement = placement
         out += self.acceptor.on_placement(placement)
         if is_new:
@@ -86,23 +86,23 @@ class ExactOwner:
         out: list[Out] = [*self.acceptor.on_placement(placement)]
         if placement.ring is not self._ring:
             self._ring = placement.ring
-            self._sweep.on_ring(placement.ring)
+            self._gc.on_ring(placement.ring)
             self._remover.on_ring(placement.ring)
             self.compactor.on_ring(placement.ring)
-            self._heirs.on_ring(placement.ring)
+            self._recovery.on_ring(placement.ring)
             out += self._proposer.on_ring(placement.ring, placement.owned(self._me))
         return self._route_local(out)
 
     @property
     def tracked_keys(self) -> int:
         """The number of keys that wait for their removal."""
-        return self._sweep.tracked_keys
+        return self._gc.tracked_keys
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        return self._heirs.accept_loss(partitions)
+        return self._recovery.accept_loss(partitions)
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        self._heirs.on_incarnation(incarnation)
+        self._recovery.on_incarnation(incarnation)
 
     def on_request(
         self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
@@ -117,7 +117,7 @@ class ExactOwner:
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MANY_OPERATIONS)]
-            self._sweep.on_operations(len(message.keys))
+            self._gc.on_operations(len(message.keys))
             refused = {} if no_room is None else self._refused_rows(message, no_room)
             return self._route_local(
                 self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
@@ -139,10 +139,12 @@ class ExactOwner:
         held = decode_content(self.acceptor.register(partition, key).content).value
         return value is not None and (held is None or len(value) > len(held))
 
-    def on_entrust(self, to: Any, page: TransferRegisters, slot: int, generation: int) -> list[Out]:
-        if not is_valid_page(page.registers, page.memory):
+    def on_transfer_registers(
+        self, to: Any, page: TransferRegisters, slot: int, generation: int
+    ) -> list[Out]:
+        if not is_valid_page(page.registers, page.meta):
             return [Reply(to, CORRUPT)]
-        effects = on_entrust(self.acceptor, to, page, slot, generation, self._copies)
+        effects = on_transfer_registers(self.acceptor, to, page, slot, generation, self._copies)
         return self._route_local(effects)
 
     def has_sent(self, request: Any) -> bool:
@@ -174,16 +176,16 @@ class ExactOwner:
         if self.acceptor.founding and self._founded_at is None:
             out += self._record_founding()
         out += self._proposer.on_tick(now_ms, unreachable)
-        out += self._heirs.on_tick(now_ms, unreachable)
+        out += self._recovery.on_tick(now_ms, unreachable)
         out += self._spare.on_tick(self._ring, unreachable)
-        out += self._sweep.on_tick(now_ms, unreachable)
+        out += self._gc.on_tick(now_ms, unreachable)
         return self._route_local(out)
 
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
         self._proposer.on_reconnected(unreachable)
 
     def on_wake(self, now_ms: int) -> list[Out]:
-        return self._route_local([*self._proposer.on_wake(now_ms), *self._sweep.on_wake(now_ms)])
+        return self._route_local([*self._proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -194,7 +196,7 @@ class ExactOwner:
         if isinstance(message, Vote):
             return [*self.acceptor.on_vote(to, message, now_ms)]
         if isinstance(message, RecoverRegisters):
-            return [*self._heirs.on_inherit(to, message)]
+            return [*self._recovery.on_recover_registers(to, message)]
         if isinstance(message, ListBallots | SetCutoff):
             return self.compactor.on_request(to, message)
         return self._forget(to, message)
@@ -208,7 +210,7 @@ class ExactOwner:
         if self._spare.has_sent(request):
             return [*self._spare.on_peer(request, reply)]
         if isinstance(request, RecoverRegisters):
-            return self._heirs.on_peer(node, request, reply, now_ms)
+            return self._recovery.on_peer(node, request, reply, now_ms)
         if self._proposer.has_sent(request):
             return [*self._proposer.on_peer(node, request, reply, now_ms)]
         self._proposer.now_ms = max(self._proposer.now_ms, now_ms)  # the time of its own votes

@@ -13,7 +13,7 @@ from typing import Any
 from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import NO_BALLOT, ballot_counter, has_lines, make_ballot
+from dynamo_ray.core.exact.ballots import NO_BALLOT, ballot_counter, has_acceptor_ids, make_ballot
 from dynamo_ray.core.exact.content import (
     Content,
     Result,
@@ -23,7 +23,7 @@ from dynamo_ray.core.exact.content import (
     is_ahead,
     pruned,
 )
-from dynamo_ray.core.exact.metadata import EMPTY_FLOOR, decode_floor
+from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
 from dynamo_ray.core.membership.ring import Ring
@@ -54,12 +54,12 @@ class PaxosPhase(Enum):
 
 class PaxosRound:
     __slots__ = (
+        "acceptor_ids",
         "applied",
         "ballot",
         "began_ms",
         "content",
         "following",
-        "lines",
         "lost",
         "own_accepted",
         "own_content",
@@ -80,12 +80,17 @@ class PaxosRound:
         self.results: list[tuple[PendingOperation, Result, int]] = []
         self.ballot = self.following = self.own_accepted = NO_BALLOT
         self.own_content = b""  # with `own_accepted`, this node's register at the start
-        self.lines = b""
+        self.acceptor_ids = b""
         self.content = NO_CONTENT
         self.applied: list[PendingOperation] = []
 
-    def begin_step(self, step: PaxosPhase, lines: bytes, ballot: bytes, now_ms: int) -> None:
-        self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
+    def begin_step(self, step: PaxosPhase, acceptor_ids: bytes, ballot: bytes, now_ms: int) -> None:
+        self.step, self.acceptor_ids, self.ballot, self.began_ms = (
+            step,
+            acceptor_ids,
+            ballot,
+            now_ms,
+        )
         self.votes: dict[bytes, KeyVote] = {}  # the successful replies
         self.refused = NOBODY
         self.lost = NOBODY  # unreachable owners
@@ -216,7 +221,7 @@ class Proposer:
     def is_running(self, place: KeyRef) -> bool:
         return place in self._rounds
 
-    def take_prepared(self, place: KeyRef, accepted: bytes, lines: bytes) -> bytes:
+    def take_prepared(self, place: KeyRef, accepted: bytes, acceptor_ids: bytes) -> bytes:
         """Return the ballot that a majority has promised for the key's next change, or NO_BALLOT.
 
         `accepted` is the ballot in this node's register. A ballot is returned only once.
@@ -224,11 +229,15 @@ class Proposer:
         following, after = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
         if self._acceptor.is_estimated(place):  # only the other owners can confirm an expiry
             return NO_BALLOT
-        return following if after == accepted and has_lines(following, lines) else NO_BALLOT
+        return (
+            following
+            if after == accepted and has_acceptor_ids(following, acceptor_ids)
+            else NO_BALLOT
+        )
 
-    def next_ballot(self, lines: bytes) -> bytes:
+    def next_ballot(self, acceptor_ids: bytes) -> bytes:
         self._number += 1
-        return make_ballot(lines, self._number, self._me)
+        return make_ballot(acceptor_ids, self._number, self._me)
 
     def on_promised(self, ballot: bytes) -> None:
         """Make sure that later ballots exceed one that an owner has promised."""
@@ -254,17 +263,17 @@ class Proposer:
     def _begin_round(self, current: PaxosRound, out: list[Effect]) -> None:
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
-        lines = acceptor.memory(place[0]).lines
+        acceptor_ids = acceptor.meta(place[0]).acceptor_ids
         current.own_accepted, current.own_content = register.accepted, register.content
         held = decode_content(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
         if self._apply_batch(current, _after_expiry(held, age_ms), age_ms) == held:
-            current.begin_step(PaxosPhase.READING, lines, NO_BALLOT, self.now_ms)
+            current.begin_step(PaxosPhase.READING, acceptor_ids, NO_BALLOT, self.now_ms)
             self._outbox.append(current)
-        elif following := self.take_prepared(place, register.accepted, lines):
-            self._accept(current, lines, following)
+        elif following := self.take_prepared(place, register.accepted, acceptor_ids):
+            self._accept(current, acceptor_ids, following)
         else:
-            self._prepare(current, lines)
+            self._prepare(current, acceptor_ids)
 
     def _resume(self, current: PaxosRound, out: list[Effect]) -> None:
         place, queue = current.place, self._queues.get(current.place)
@@ -276,7 +285,7 @@ class Proposer:
             return
         register = self._acceptor.register(*place)
         current.own_accepted, current.own_content = register.accepted, register.content
-        self._prepare(current, self._acceptor.memory(place[0]).lines)
+        self._prepare(current, self._acceptor.meta(place[0]).acceptor_ids)
 
     def _on_vote(
         self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
@@ -284,10 +293,13 @@ class Proposer:
         if vote is None:
             current.lost |= {node}
         elif not vote.done:
-            if vote.lines:
-                out += self._merge_lines(current.place[0], vote.lines)
+            if vote.acceptor_ids:
+                out += self._merge_acceptor_ids(current.place[0], vote.acceptor_ids)
             # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
-            if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
+            if (
+                vote.acceptor_ids == current.acceptor_ids
+                and current.place[0] not in self._acceptor.closed
+            ):
                 current.without_votes |= {node}
             self.on_promised(vote.promised)
             current.refused |= {node}
@@ -325,18 +337,20 @@ class Proposer:
         elif current.step is PaxosPhase.READING:
             # A stale owner has often restarted, and then refuses all but much higher ballots.
             self._number = max(self._number, *[ballot_counter(vote.promised) for vote in votes])
-            self._prepare(current, current.lines)
+            self._prepare(current, current.acceptor_ids)
         else:
             current.content = after
-            self._accept(current, current.lines, current.ballot)
+            self._accept(current, current.acceptor_ids, current.ballot)
 
-    def _prepare(self, current: PaxosRound, lines: bytes) -> None:
-        current.begin_step(PaxosPhase.PREPARING, lines, self.next_ballot(lines), self.now_ms)
+    def _prepare(self, current: PaxosRound, acceptor_ids: bytes) -> None:
+        current.begin_step(
+            PaxosPhase.PREPARING, acceptor_ids, self.next_ballot(acceptor_ids), self.now_ms
+        )
         self._outbox.append(current)
 
-    def _accept(self, current: PaxosRound, lines: bytes, ballot: bytes) -> None:
-        current.begin_step(PaxosPhase.ACCEPTING, lines, ballot, self.now_ms)
-        current.following = self.next_ballot(lines)
+    def _accept(self, current: PaxosRound, acceptor_ids: bytes, ballot: bytes) -> None:
+        current.begin_step(PaxosPhase.ACCEPTING, acceptor_ids, ballot, self.now_ms)
+        current.following = self.next_ballot(acceptor_ids)
         for one in current.applied:
             one.is_proposed = True
         self._outbox.append(current)
@@ -391,8 +405,8 @@ class Proposer:
         current.content = pruned(content) if current.applied else content
         return current.content
 
-    def _merge_lines(self, partition: int, lines: bytes) -> list[Any]:
-        rows = self._acceptor.merge_lines(partition, lines)
+    def _merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Any]:
+        rows = self._acceptor.merge_acceptor_ids(partition, acceptor_ids)
         return [self._acceptor.registers.put(rows)] if rows else []
 
     def _expire(
@@ -432,7 +446,7 @@ class Proposer:
         vote = Vote(
             [one.place[1] for one in rounds],
             [one.place[0] for one in rounds],
-            [one.lines for one in rounds],
+            [one.acceptor_ids for one in rounds],
             [one.ballot for one in rounds],
             [one.content.to_bytes() if a else None for one, a in zip(rounds, accepts, strict=True)],
             [one.following if a else b"" for one, a in zip(rounds, accepts, strict=True)],
@@ -453,13 +467,13 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     age_ms = max([vote.age_ms for vote in shown])
     if age_ms < 0:  # all are estimates, and this is the lowest, so one wrong clock does no harm
         age_ms = ~age_ms
-    if latest != NO_BALLOT and not shown[0].floor:  # with a floor, the ballot is a cutoff
+    if latest != NO_BALLOT and not shown[0].watermark:  # with a floor, the ballot is a cutoff
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
-    floor = EMPTY_FLOOR
+    watermark = EMPTY_WATERMARK
     for vote in votes:
-        if vote.floor:
-            floor = floor.merged(decode_floor(vote.floor))
-    return floor.content, age_ms
+        if vote.watermark:
+            watermark = watermark.merged(decode_watermark(vote.watermark))
+    return watermark.content, age_ms
 
 
 def _after_expiry(content: Content, age_ms: int) -> Content:

@@ -35,7 +35,7 @@ class PersistVotes:
 class Registers:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
         self.maps = maps
-        self.mark: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
+        self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
         self.changed: dict[KeyRef, None] = {}
         """The registers that the sweeper must look at again, as an ordered set."""
@@ -71,7 +71,7 @@ class Registers:
             partitions.append(partition)
             keys.append(key)
             states.append(register)
-        self.mark(partitions, keys)
+        self.on_changed(partitions, keys)
         self._queue.append((self._position, before))
         return PersistVotes(self._position, partitions, keys, states)
 
@@ -86,7 +86,7 @@ class Registers:
         if ref in self.pending or self._is_torn:
             return False
         self.maps[partition][key], self.changed[ref] = register, None
-        self.mark((partition,), (key,))
+        self.on_changed((partition,), (key,))
         return True
 
     def take_changed(self) -> dict[KeyRef, None]:
@@ -157,7 +157,7 @@ class Registers:
                     self.maps[partition].pop(key, None)
                 else:
                     self.maps[partition][key] = before
-                self.mark((partition,), (key,))
+                self.on_changed((partition,), (key,))
         self.pending.clear()
         waiting, self._waiting = self._waiting, deque()
         return [reply for _, reply in waiting], list(touched)

@@ -20,7 +20,7 @@ class PendingRequest:
         self.expires_ms = expires_ms
         count = len(message.keys)
         self._left = count
-        self._ends, self._versions = [0] * count, [0] * count
+        self._outcomes, self._versions = [0] * count, [0] * count
         self._values: list[bytes | None] = [None] * count
         self._left_ms = [0] * count
         self._clock = 0
@@ -28,8 +28,8 @@ class PendingRequest:
         self._is_answered = False
 
     def on_result(self, row: int, answer: Result, left_ms: int, clock: int) -> None:
-        assert answer.end is not None
-        self._ends[row], self._versions[row] = int(answer.end), answer.version
+        assert answer.outcome is not None
+        self._outcomes[row], self._versions[row] = int(answer.outcome), answer.version
         self._values[row], self._left_ms[row] = answer.value, left_ms
         self._clock = max(self._clock, clock)
         self._left -= 1
@@ -45,7 +45,7 @@ class PendingRequest:
             return None
         self._is_answered = True
         return ExactDone(
-            self._ends,
+            self._outcomes,
             self._versions,
             self._values,
             self._left_ms,
@@ -92,7 +92,7 @@ class PendingOperation:
             return
         self.is_finished = True
         (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
-        if result.end is not None:
+        if result.outcome is not None:
             self.request.on_result(self.row, result, left_ms, clock)
             return
         code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED

@@ -29,7 +29,7 @@ class SpareVotes:
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
                 request = RecoverRegisters(
-                    partition, self._acceptor.memory(partition).lines, LATE_KEY
+                    partition, self._acceptor.meta(partition).acceptor_ids, LATE_KEY
                 )
                 self._open_requests[partition] = request
                 out.append(Send(owner, request))
@@ -46,8 +46,10 @@ class SpareVotes:
         del self._open_requests[partition]
         if not isinstance(reply, RecoveredRegisters):
             return []
-        if reply.lines:  # the owner says whether it votes only to a request with its own lines
-            rows = acceptor.merge_lines(partition, reply.lines)
+        if (
+            reply.acceptor_ids
+        ):  # the owner says whether it votes only to a request with its own lines
+            rows = acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         else:
             rows = acceptor.drop_spare(partition)
         return [acceptor.registers.put(rows)] if rows else []

@@ -7,9 +7,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
-from dynamo_ray.core.exact.ballots import LINE_BYTES, encode_register, make_ballot, split_register
-from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, PUNCTUAL
-from dynamo_ray.core.exact.metadata import SLOT, Floor, decode_meta
+from dynamo_ray.core.exact.ballots import (
+    ACCEPTOR_ID_BYTES,
+    encode_register,
+    make_ballot,
+    split_register,
+)
+from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
+from dynamo_ray.core.exact.metadata import SLOT, Watermark, decode_meta
 from dynamo_ray.core.messages.exact import Ballots, SetCutoff, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused
 
@@ -18,7 +23,7 @@ CORRUPT = Refused(
     "the data of an exact key is corrupt and was not stored; check the sending node's files with"
     " `dynamo-ray data verify`",
 )
-_FLOOR_HEAD_BYTES = len(Floor(version=1).to_bytes())  # the part before the promised ballot
+_WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before the promised ballot
 _BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the lines
 
 
@@ -26,45 +31,47 @@ def is_valid_request(request: object) -> bool:
     """Return whether what an owner is asked to store is intact."""
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
-        return has_contents and all(map(_is_valid_ballot, request.following, request.lines))
-    return not isinstance(request, SetCutoff) or _is_valid_floor(request.floor, request.lines)
+        return has_contents and all(map(_is_valid_ballot, request.following, request.acceptor_ids))
+    return not isinstance(request, SetCutoff) or _is_valid_watermark(
+        request.watermark, request.acceptor_ids
+    )
 
 
 def is_valid_reply(request: Any, reply: object) -> bool:
     """Return whether an owner's reply is intact. What the node stores next depends on it."""
     if isinstance(reply, Voted):
-        return _is_valid_voted(reply, request.lines)
-    return not isinstance(reply, Ballots) or _is_valid_listing(reply, request.lines)
+        return _is_valid_voted(reply, request.acceptor_ids)
+    return not isinstance(reply, Ballots) or _is_valid_listing(reply, request.acceptor_ids)
 
 
-def is_valid_page(registers: Iterable[bytes | None], memory: bytes) -> bool:
+def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
     """Return whether registers and a partition's metadata are intact. None and b"" mean absent."""
     try:
         is_intact = all(one is None or _is_valid_register(one) for one in registers)
-        return is_intact and (not memory or _is_valid_meta(memory))
+        return is_intact and (not meta or _is_valid_meta(meta))
     except struct.error:
         return False
 
 
-def _is_valid_voted(reply: Voted, lines: Sequence[bytes]) -> bool:
-    columns = reply.done, reply.lines, reply.promised, reply.accepted, reply.contents
-    if {*map(len, (*columns, reply.ages_ms, reply.floors))} != {len(lines)}:
+def _is_valid_voted(reply: Voted, acceptor_ids: Sequence[bytes]) -> bool:
+    columns = reply.done, reply.acceptor_ids, reply.promised, reply.accepted, reply.contents
+    if {*map(len, (*columns, reply.ages_ms, reply.watermarks))} != {len(acceptor_ids)}:
         return False
     rows = zip(reply.accepted, reply.contents, strict=True)
     return (
         all(one is None or _fits(accepted, one) for accepted, one in rows)
-        and all(map(_is_valid_ballot, reply.promised, lines))
-        and all(map(_is_valid_ballot, reply.accepted, lines))
-        and all(map(_is_valid_floor, reply.floors, lines))
+        and all(map(_is_valid_ballot, reply.promised, acceptor_ids))
+        and all(map(_is_valid_ballot, reply.accepted, acceptor_ids))
+        and all(map(_is_valid_watermark, reply.watermarks, acceptor_ids))
     )
 
 
-def _is_valid_listing(page: Ballots, lines: bytes) -> bool:
+def _is_valid_listing(page: Ballots, acceptor_ids: bytes) -> bool:
     # The next page starts after this one's last key, so only the last page may be empty.
     if len(page.keys) != len(page.ballots) or not (page.keys or page.last):
         return False
-    has_ballots = all(_is_valid_ballot(one, lines) for one in page.ballots)
-    return has_ballots and _is_valid_floor(page.floor, lines)
+    has_ballots = all(_is_valid_ballot(one, acceptor_ids) for one in page.ballots)
+    return has_ballots and _is_valid_watermark(page.watermark, acceptor_ids)
 
 
 def _is_valid_content(content: bytes) -> bool:
@@ -74,7 +81,7 @@ def _is_valid_content(content: bytes) -> bool:
     end: int = HEAD.size + count * ENTRY.size
     if not flags:
         return len(content) == end
-    return flags in (HAS_VALUE, HAS_VALUE | PUNCTUAL) and len(content) >= end
+    return flags in (HAS_VALUE, HAS_VALUE | NO_MARGIN) and len(content) >= end
 
 
 def _is_valid_register(register: bytes) -> bool:
@@ -87,19 +94,25 @@ def _fits(accepted: bytes, content: bytes) -> bool:
     return _is_valid_content(content) if accepted else not content
 
 
-def _is_valid_ballot(ballot: bytes, lines: bytes) -> bool:
-    return not ballot or len(ballot) == len(lines) + _BALLOT_TAIL_BYTES
+def _is_valid_ballot(ballot: bytes, acceptor_ids: bytes) -> bool:
+    return not ballot or len(ballot) == len(acceptor_ids) + _BALLOT_TAIL_BYTES
 
 
-def _is_valid_floor(floor: bytes, lines: bytes) -> bool:
-    if not floor:
+def _is_valid_watermark(watermark: bytes, acceptor_ids: bytes) -> bool:
+    if not watermark:
         return True
-    return len(floor) >= _FLOOR_HEAD_BYTES and _is_valid_ballot(floor[_FLOOR_HEAD_BYTES:], lines)
+    return len(watermark) >= _WATERMARK_HEAD_BYTES and _is_valid_ballot(
+        watermark[_WATERMARK_HEAD_BYTES:], acceptor_ids
+    )
 
 
-def _is_valid_meta(memory: bytes) -> bool:
-    meta = decode_meta(memory)
-    has_lines = bool(meta.lines) and not len(meta.lines) % LINE_BYTES
-    if not _is_valid_ballot(meta.cutoff, meta.lines):
+def _is_valid_meta(encoded: bytes) -> bool:
+    meta = decode_meta(encoded)
+    has_acceptor_ids = bool(meta.acceptor_ids) and not len(meta.acceptor_ids) % ACCEPTOR_ID_BYTES
+    if not _is_valid_ballot(meta.cutoff, meta.acceptor_ids):
         return False
-    return has_lines and len(meta.held) in (0, SLOT.size + LINE_BYTES) and meta.to_bytes() == memory
+    return (
+        has_acceptor_ids
+        and len(meta.voting_as) in (0, SLOT.size + ACCEPTOR_ID_BYTES)
+        and meta.to_bytes() == encoded
+    )

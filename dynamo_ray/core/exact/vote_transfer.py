@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import line_of
+from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.exact.metadata import (
+    COMMITTED,
     META_KEY,
-    SEALED,
-    Floor,
     PartitionMeta,
+    Watermark,
     decode_meta,
-    encode_held,
+    encode_voting_as,
 )
 from dynamo_ray.core.messages.exact import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -58,23 +58,23 @@ class VoteTransfer:
         is_first, self._is_first = self._is_first, False
         is_last = is_closed and not self._left
         # A full disk keeps this node from logging its right to vote, but its votes are complete.
-        memory = self._acceptor.claimed(self._partition).to_bytes() if is_last else b""
-        return TransferRegisters(self._partition, token, is_first, keys, registers, memory)
+        meta = self._acceptor.effective_meta(self._partition).to_bytes() if is_last else b""
+        return TransferRegisters(self._partition, token, is_first, keys, registers, meta)
 
     def on_page_reply(self, page: TransferRegisters, reply: Any) -> bool:
         is_stored = isinstance(reply, RegistersTransferred)
         if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
             # A release without exact keys can receive the slot only if no votes were ever cast.
-            memory = self._acceptor.memory(self._partition)
-            is_stored = memory.floor == Floor() and not memory.reserved and not page.registers
-        self.is_complete = is_stored and bool(page.memory)
+            meta = self._acceptor.meta(self._partition)
+            is_stored = meta.watermark == Watermark() and not meta.reserved and not page.registers
+        self.is_complete = is_stored and bool(page.meta)
         return is_stored
 
     def end(self) -> None:
         self._acceptor.registers.unwatch(self._partition)
 
 
-def on_entrust(
+def on_transfer_registers(
     acceptor: Acceptor, to: Any, page: TransferRegisters, slot: int, generation: int, copies: int
 ) -> list[Any]:
     """Store a page of registers at the receiver of a move, and reply to `to` after the fsync.
@@ -82,24 +82,29 @@ def on_entrust(
     `generation` is the slot's generation after the move, and `copies` is the replication factor N.
     """
     partition, stored = page.partition, acceptor.registers.maps[page.partition]
-    memory, incoming = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))
+    meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:
-        memory = PartitionMeta(memory.lines)
+        meta = PartitionMeta(meta.acceptor_ids)
         rows += [
             (partition, key, None)
             for key in list(stored)
             if key != META_KEY and key not in incoming
         ]
-        rows.append(acceptor.store(partition, memory))
+        rows.append(acceptor.store(partition, meta))
     rows += [(partition, key, register) for key, register in incoming.items()]
-    if page.memory:
-        received = decode_meta(page.memory)
-        copy, held = slot % copies, b""
+    if page.meta:
+        received = decode_meta(page.meta)
+        copy, voting_as = slot % copies, b""
         if received.holds(slot, generation - 1, copy):  # else the giver itself lacked votes
-            held = encode_held(slot, generation, line_of(received.lines, copy), SEALED)
+            voting_as = encode_voting_as(
+                slot, generation, acceptor_id_of(received.acceptor_ids, copy), COMMITTED
+            )
         acceptor.promise_reserved(partition, received)
-        memory = received._replace(lines=memory.with_lines(received.lines).lines, held=held)
-        rows.append(acceptor.store(partition, memory))
+        meta = received._replace(
+            acceptor_ids=meta.with_acceptor_ids(received.acceptor_ids).acceptor_ids,
+            voting_as=voting_as,
+        )
+        rows.append(acceptor.store(partition, meta))
     changed = [acceptor.registers.put(rows)] if rows else []
     return [*changed, *acceptor.registers.reply_after_all(to, RegistersTransferred())]

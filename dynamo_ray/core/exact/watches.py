@@ -12,7 +12,7 @@ from typing import Any
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.content import is_punctual, lifetime_end_ms, lifetime_of, shown_version
+from dynamo_ray.core.exact.content import has_no_margin, lifetime_end_ms, lifetime_of, shown_version
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.long_polls import Subscribers
 from dynamo_ray.core.messages.messages import Reply, Wake
@@ -79,7 +79,7 @@ class OwnerWatches:
         if ttl_ms := lifetime_of(content)[0]:
             # A new lifetime comes with a new version, so this time holds as long as the watch.
             age_ms = self._acceptor.age_ms(partition, key, content, self._now_ms)
-            left_ms = lifetime_end_ms(ttl_ms, is_punctual(content)) - age_ms
+            left_ms = lifetime_end_ms(ttl_ms, has_no_margin(content)) - age_ms
             self._expiries.set(watch, self._now_ms + left_ms)
 
     def _end(self, watch: Watch) -> None:

@@ -134,10 +134,10 @@ class _Flow:
         self._arcs_of: list[list[int]] = [[] for _ in due]
         self.dealt: list[dict[int, int]] = []
         for arc, (units, candidates) in enumerate(arcs):
-            receiver = min(candidates, key=self._rank)
-            self.dealt.append({receiver: units})
-            self._excess[receiver] += units * self._unit
-            self._arcs_of[receiver].append(arc)
+            target = min(candidates, key=self._rank)
+            self.dealt.append({target: units})
+            self._excess[target] += units * self._unit
+            self._arcs_of[target].append(arc)
         self._edges = [self._edges_of(member) for member in range(len(due))]
 
     def balance(self) -> None:
@@ -164,47 +164,47 @@ class _Flow:
     def _rank(self, member: int) -> tuple[int, int]:
         return self._excess[member], member
 
-    def _edges_of(self, giver: int) -> dict[int, int]:
-        """Map each node that could take a slot of `giver` to the first group in which it could."""
+    def _edges_of(self, source: int) -> dict[int, int]:
+        """Map each node that could take a slot of `source` to the first group in which it could."""
         edges: dict[int, int] = {}
-        for arc in self._arcs_of[giver]:
-            for receiver in self._arcs[arc][1]:
-                if receiver != giver and receiver not in edges:
-                    edges[receiver] = arc
+        for arc in self._arcs_of[source]:
+            for target in self._arcs[arc][1]:
+                if target != source and target not in edges:
+                    edges[target] = arc
         return edges
 
     def _search(self, start: int, goal: int, parents: list[int | None]) -> list[int]:
         """Search breadth first until `goal` is found. Fill in `parents`, and return the nodes."""
         parents[start], queue, edges = start, [start], self._edges
-        for giver in queue:
-            if giver == goal:
+        for source in queue:
+            if source == goal:
                 break
-            for receiver in edges[giver]:
-                if parents[receiver] is None:
-                    parents[receiver] = giver
-                    queue.append(receiver)
+            for target in edges[source]:
+                if parents[target] is None:
+                    parents[target] = source
+                    queue.append(target)
         return queue
 
     def _augment(self, start: int, end: int, parents: list[int | None]) -> None:
-        path, receiver = [], end
-        while receiver != start:
-            giver = parents[receiver]
-            assert giver is not None
-            path.append((giver, self._edges[giver][receiver], receiver))
-            receiver = giver
+        path, target = [], end
+        while target != start:
+            source = parents[target]
+            assert source is not None
+            path.append((source, self._edges[source][target], target))
+            target = source
         half = max(1, (self._excess[start] - self._excess[end]) // (2 * self._unit))
-        units = min(half, *[self.dealt[arc][giver] for giver, arc, _ in path])
+        units = min(half, *[self.dealt[arc][source] for source, arc, _ in path])
         changed = set()
-        for giver, arc, receiver in reversed(path):
+        for source, arc, target in reversed(path):
             dealt = self.dealt[arc]
-            dealt[giver] -= units
-            dealt[receiver] = dealt.get(receiver, 0) + units
-            if not dealt[giver]:
-                self._arcs_of[giver].remove(arc)
-                changed.add(giver)
-            if dealt[receiver] == units:
-                insort(self._arcs_of[receiver], arc)
-                changed.add(receiver)
+            dealt[source] -= units
+            dealt[target] = dealt.get(target, 0) + units
+            if not dealt[source]:
+                self._arcs_of[source].remove(arc)
+                changed.add(source)
+            if dealt[target] == units:
+                insort(self._arcs_of[target], arc)
+                changed.add(target)
         for member in changed:
             self._edges[member] = self._edges_of(member)
         self._excess[start] -= units * self._unit

@@ -29,7 +29,7 @@ from dynamo_ray.core.membership.ring import Member, NodeId
 from dynamo_ray.core.values import value
 
 REPLACE_AFTER_S = 300.0
-TAKEOVER_S = 60.0  # another coordinator leads if the journal has not changed for this long
+LEADER_TIMEOUT_S = 60.0  # another coordinator leads if the journal has not changed for this long
 START_S = 60.0  # how long other changes wait for a new node, so that data moves only once
 MAX_TEMPORARY = 3  # if this many cannot start, the cause is probably on every machine
 MAX_SENTENCES = 10
@@ -64,12 +64,12 @@ def removal_by_operator(node: Member) -> View:
     """Return the ends that remove a node, and keep its machine from getting one automatically."""
     # An end lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
-    return View(ends=dict.fromkeys(ended, b""))
+    return View(removals=dict.fromkeys(ended, b""))
 
 
 def is_left_empty(machine: str, view: View) -> bool:
     """Return whether an operator has removed a node from a machine."""
-    return _id_of(machine) in view.ends
+    return _id_of(machine) in view.removals
 
 
 def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
@@ -89,10 +89,10 @@ class Follower:
     A journal that a method returns counts only once it is written and passed to `on_journal`.
     """
 
-    def __init__(self, me: str, takeover_s: float = TAKEOVER_S) -> None:
+    def __init__(self, me: str, leader_timeout_s: float = LEADER_TIMEOUT_S) -> None:
         self.journal = Journal()
         self.changed_at = 0.0
-        self._me, self._takeover_s = me, takeover_s
+        self._me, self._leader_timeout_s = me, leader_timeout_s
         self._gone_since: dict[NodeId, float] = {}
         self._starting_since: dict[NodeId, float] = {}
 
@@ -101,14 +101,17 @@ class Follower:
         return self.journal.leader == self._me
 
     def on_journal(self, journal: Journal, now: float) -> None:
-        if journal.leader != self._me or now - self.changed_at > self._takeover_s:
+        if journal.leader != self._me or now - self.changed_at > self._leader_timeout_s:
             self._gone_since = {}  # a machine may have been back while this one was not looking
         if journal.version != self.journal.version:
             self.journal, self.changed_at = journal, now
 
     def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
         """Return whether the leader has left the pool or stopped writing the journal."""
-        return self.journal.leader not in coordinators or now - self.changed_at > self._takeover_s
+        return (
+            self.journal.leader not in coordinators
+            or now - self.changed_at > self._leader_timeout_s
+        )
 
     def renewed(self) -> Journal:
         """Return the next version of the journal, with this coordinator as the leader."""
@@ -224,34 +227,40 @@ class _Round:
     # ---- results of earlier rounds
 
     def _note_results(self) -> None:
-        seen, ends = self._seen, self._seen.placement.view.ends
+        seen, removals = self._seen, self._seen.placement.view.removals
         names = {one.name for one in seen.members.values()}
         for new in self.journal.starting:
             if new.node in seen.members:
                 kind = "node" if new.weight else "temporary node"
                 self._report(f"added {kind} {new.name} on machine {new.machine}")
                 self._update(must_balance=True)
-        starting = [m for m in self.journal.starting if m.name not in names and m.node not in ends]
+        starting = [
+            m for m in self.journal.starting if m.name not in names and m.node not in removals
+        ]
         known = {*seen.members, *(one.node for one in starting)}
         emptying = {node: was for node, was in self.journal.emptying.items() if node in known}
         emptying = dict.fromkeys(_temporary(seen), 0.0) | emptying
         self._update(starting=tuple(starting), emptying=emptying)
-        if (ending := self.journal.ending) and ending.node in ends:
+        if (ending := self.journal.ending) and ending.node in removals:
             if ending.name in seen.statuses and ending.name not in names:
                 self.effects.append(StopNode(ending.name))
             else:
                 self._report(ending.text)
-                heir = ends[ending.node] or self.journal.heir
-                self._update(ending=None, heir=heir, must_balance=True)
-        self._watch_heir()
+                replacement = removals[ending.node] or self.journal.heir
+                self._update(ending=None, heir=replacement, must_balance=True)
+        self._monitor_replacement()
 
-    def _watch_heir(self) -> None:
-        heir = self._seen.members.get(self.journal.heir)
-        if heir and (not self._seen.has_data(heir) or self._seen.lacks_votes(heir)):
-            self._waiting.append(f"{heir.name} is copying the data of the node that it replaced")
+    def _monitor_replacement(self) -> None:
+        replacement = self._seen.members.get(self.journal.heir)
+        if replacement and (
+            not self._seen.has_data(replacement) or self._seen.lacks_votes(replacement)
+        ):
+            self._waiting.append(
+                f"{replacement.name} is copying the data of the node that it replaced"
+            )
             return
-        if heir:
-            self._report(f"restored all copies on {heir.name}")
+        if replacement:
+            self._report(f"restored all copies on {replacement.name}")
         self._update(heir=b"")
 
     # ---- new machines
@@ -270,7 +279,7 @@ class _Round:
         nodes = [*placement.ring.members, *self.journal.starting]
         names = [*(one.name for one in nodes), *self._seen.statuses]
         # Count the nodes that have left, because their directories are kept.
-        count = len(nodes) + len(placement.view.ends)
+        count = len(nodes) + len(placement.view.removals)
         name = f"{'n' if weight else 'temp'}{count + 1}"
         while name in names:  # a higher number could be chosen again later
             name += "x"
@@ -392,9 +401,12 @@ class _Round:
     def _end(self, lost: Member) -> str:
         """Decide to replace or remove a lost node, or return what that still waits for."""
         if not self._seen.slots[lost.node]:
-            heir, what = b"", f"removed {lost.name}"
+            replacement, what = b"", f"removed {lost.name}"
         elif new := self._replacement(lost):
-            heir, what = new.node, f"replaced {lost.name} with {new.name} on machine {new.machine}"
+            replacement, what = (
+                new.node,
+                f"replaced {lost.name} with {new.name} on machine {new.machine}",
+            )
         elif self._expects_nodes():
             return "its replacement is not up yet"
         elif failed := listed(self._failed_temporary()):
@@ -402,7 +414,7 @@ class _Round:
         else:
             return "no machine has the memory for a second share; start another machine"
         text = f"{what}, as machine {lost.machine} was gone for {self._seen.replace_after_s:g} s"
-        self._update(ending=Ending(lost.node, lost.name, heir, text))
+        self._update(ending=Ending(lost.node, lost.name, replacement, text))
         return ""
 
     def _failed_temporary(self) -> list[Member]:
@@ -434,26 +446,26 @@ class _Round:
 
     def _publish_ending(self) -> None:
         seen, ending = self._seen, self.journal.ending
-        if ending is None or ending.node in seen.placement.view.ends:
+        if ending is None or ending.node in seen.placement.view.removals:
             return
         # The decision may be an earlier leader's, and the cluster may have changed since.
         if old := seen.members.get(ending.node):
             has_copies = seen.slots[old.node] or not (seen.is_empty(old) or seen.is_gone(old))
-            if ending.heir in seen.placement.view.ends or (has_copies and not ending.heir):
+            if ending.heir in seen.placement.view.removals or (has_copies and not ending.heir):
                 self._update(ending=None)
                 return
             if ending.heir and (why := self._prepare_replacement(old, ending)):
                 self._waiting.append(f"the replacement of {old.name} waits, because {why}")
                 return
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
-        end = View(ends={ending.node: ending.heir})
+        end = View(removals={ending.node: ending.heir})
         self.effects.append(Publish(seen.placement.learn(end).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
         """Return what a decided replacement waits for, and empty its node if that is back.
 
         The decision cannot be cancelled, because a former leader may still publish it. Moving the
-        slots to the heir leads to the same ring, and loses nothing that only `old` has.
+        slots to the replacement leads to the same ring, and loses nothing that only `old` has.
         """
         seen, placement = self._seen, self._seen.placement
         if seen.is_gone(old):
@@ -464,33 +476,33 @@ class _Round:
             return ""
         if not seen.is_up(old):
             return f"machine {old.machine} is back, but the node is not up"
-        heir = seen.members.get(ending.heir)
-        if heir is None or not seen.is_up(heir):
-            name = heir.name if heir else "the new node"
+        replacement = seen.members.get(ending.heir)
+        if replacement is None or not seen.is_up(replacement):
+            name = replacement.name if replacement else "the new node"
             return f"it is back and {name} is not up; start or replace {name}"
         copies = placement.ring.copies
-        busy = placement.owned(heir.node) | {slot // copies for slot in placement.under_way}
+        busy = placement.owned(replacement.node) | {slot // copies for slot in placement.under_way}
         if slots := [at for at in placement.ring.slots_of(old.node) if at // copies not in busy]:
             if why := checks.owners_lack_data(seen, old) or checks.owners_lack_votes(seen, old):
                 return why
-            self._move(dict.fromkeys(slots, heir.node))
-        return f"{old.name} is back, and first hands its data to {heir.name}"
+            self._move(dict.fromkeys(slots, replacement.node))
+        return f"{old.name} is back, and first hands its data to {replacement.name}"
 
     # ---- moves
 
-    def _move(self, receivers: Mapping[int, NodeId]) -> None:
+    def _move(self, targets: Mapping[int, NodeId]) -> None:
         wall_ms, version = int(self._wall_s * 1000), self.journal.version
         stamp = wall_ms.to_bytes(6, "big") + version.to_bytes(8, "big")
-        view = self._seen.placement.with_transfer_requests(receivers.items(), stamp)
+        view = self._seen.placement.with_transfer_requests(targets.items(), stamp)
         self.effects.append(Publish(view))
 
     def _slots_to_drain(self) -> list[int]:
         seen, ring, ending = self._seen, self._seen.placement.ring, self.journal.ending
-        # A node that is being replaced gives its slots only to its heir.
-        givers = (
+        # A node that is being replaced gives its slots only to its replacement.
+        sources = (
             m for m in seen.owners if seen.is_up(m) and not (ending and ending.node == m.node)
         )
-        drained = (one for one in givers if one.machine in seen.draining and not one.weight)
+        drained = (one for one in sources if one.machine in seen.draining and not one.weight)
         # A partition takes all its moves from one plan, which keeps its copies apart.
         busy = {slot // ring.copies for slot in seen.placement.under_way}
         return [
@@ -498,10 +510,10 @@ class _Round:
         ]
 
     def _drain(self, slots: Sequence[int]) -> None:
-        if receivers := drain_moves(self._seen, slots, self.journal.ending):
-            self._move(receivers)
+        if targets := drain_moves(self._seen, slots, self.journal.ending):
+            self._move(targets)
             self._waiting.append(MOVING)
-        if len(receivers) < len(slots):
+        if len(targets) < len(slots):
             self._waiting.append(
                 "some partitions stay on draining machines, because they have fewer than W live"
                 " copies, or no other machine can take them"
@@ -533,14 +545,14 @@ class _Round:
         serving = {one.node for one in used if seen.is_serving(one)}
         full = {node for node in serving if not seen.is_up(seen.members[node])}
         ready = urgent if placement.under_way else {move.partition for move in plan.moves}
-        ready -= {slot // copies for slot, node in plan.receivers.items() if node in full}
+        ready -= {slot // copies for slot, node in plan.targets.items() if node in full}
         # A giver must write to its disk too, and a move that is stuck holds up later ones.
-        ready -= {at // copies for at in plan.receivers if plan.before.slots[at] in full}
-        receivers = {slot: node for slot, node in plan.receivers.items() if slot // copies in ready}
+        ready -= {at // copies for at in plan.targets if plan.before.slots[at] in full}
+        targets = {slot: node for slot, node in plan.targets.items() if slot // copies in ready}
         if not plan.moves:
             self._update(must_balance=False)
-        elif receivers and not plan.under_replicated(serving, placement.config.settings.w):
-            self._move(receivers)
+        elif targets and not plan.under_replicated(serving, placement.config.settings.w):
+            self._move(targets)
             self._waiting.append(MOVING)
         elif not_up:
             self._waiting.append(held)

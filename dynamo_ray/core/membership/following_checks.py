@@ -99,7 +99,7 @@ class Observation:
         """Return whether a node is up, owns no slot, and is not about to get one."""
         if self.slots[node.node] or not self.has_data(node):
             return False
-        return all(one.receiver != node.node for one in self.placement.under_way.values())
+        return all(one.target != node.node for one in self.placement.under_way.values())
 
     def is_empty(self, node: Member) -> bool:
         return self.is_unused(node) and holds_nothing(self.statuses[node.name])

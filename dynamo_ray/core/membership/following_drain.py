@@ -20,20 +20,20 @@ def drain_moves(
     A receiver is up, and its machine has no other copy, even once `ending` is published.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
-    heirs = {ending.node: ending.heir} if ending else {}
-    candidates = [one for one in seen.staying if one.node not in heirs]
-    load, receivers = seen.slots.copy(), dict[int, NodeId]()
+    replacements = {ending.node: ending.heir} if ending else {}
+    candidates = [one for one in seen.staying if one.node not in replacements]
+    load, targets = seen.slots.copy(), dict[int, NodeId]()
     for slot in slots:
         partition = slot // ring.copies
         if sum(seen.is_serving(seen.members[one]) for one in ring.owners(partition)) < w:
             continue
         row = range(partition * ring.copies, (partition + 1) * ring.copies)
-        nodes = {receivers.get(at, ring.slots[at]) for at in row if at != slot}
-        nodes |= {heirs[one] for one in nodes if heirs.get(one) in seen.members}
+        nodes = {targets.get(at, ring.slots[at]) for at in row if at != slot}
+        nodes |= {replacements[one] for one in nodes if replacements.get(one) in seen.members}
         machines = {seen.members[one].machine for one in nodes}
         zones = {seen.members[one].zone for one in nodes}
         apart = (one for one in candidates if one.machine not in machines)
         if costs := [(one.zone in zones, load[one.node] / one.weight, one.node) for one in apart]:
-            receivers[slot] = min(costs)[-1]
-            load[receivers[slot]] += 1
-    return receivers
+            targets[slot] = min(costs)[-1]
+            load[targets[slot]] += 1
+    return targets

@@ -62,17 +62,17 @@ def unknown_rows(view: View, rows: Iterable[Any]) -> list[Any]:
     Gossip delivers each row several times, and this is cheaper than parsing it again. Raises
     ValueError or TypeError if `rows` has the wrong shape.
     """
-    records, slots, requests, ends = list(rows) or ([], [], [], [])
+    records, slots, requests, removals = list(rows) or ([], [], [], [])
     slot_of, request_of = view.slots.get, view.transfer_requests.get
     return [
         records,
         [(at, number, owner) for at, number, owner in slots if slot_of(at) != (number, owner)],
         [
-            (at, number, stamp, receiver)
-            for at, number, stamp, receiver in requests
-            if request_of(at) != (number, stamp, receiver)
+            (at, number, stamp, target)
+            for at, number, stamp, target in requests
+            if request_of(at) != (number, stamp, target)
         ],
-        ends,
+        removals,
     ]
 
 

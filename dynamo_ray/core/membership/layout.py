@@ -77,11 +77,11 @@ class Layout:
             self._takers[partners] = found
         return found
 
-    def takers_from(self, giver: int) -> int:
-        """Return the nodes that may take any slot of `giver`."""
-        if giver not in self._takers_from:
-            self._takers_from[giver] = reduce(or_, map(self.takers, self.held[giver]), 0)
-        return self._takers_from[giver]
+    def takers_from(self, source: int) -> int:
+        """Return the nodes that may take any slot of `source`."""
+        if source not in self._takers_from:
+            self._takers_from[source] = reduce(or_, map(self.takers, self.held[source]), 0)
+        return self._takers_from[source]
 
     def move(self, partition: int, copy: int, taker: int) -> None:
         old = self.rows[partition]

@@ -20,8 +20,9 @@ from typing import Any, NamedTuple
 
 NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
 # A move increments a slot's generation by one. A node that inherits a slot may not know the latest
-# generation, so it jumps to the next multiple of LINE, which exceeds any earlier owner's.
-LINE = 1 << 32
+# generation, so it jumps to the next multiple of GENERATION_JUMP, which exceeds any earlier
+# owner's.
+GENERATION_JUMP = 1 << 32
 ID_BYTES = 8
 Key = tuple[str, bytes | str]
 
@@ -64,12 +65,12 @@ class Slot(NamedTuple):
     owner: bytes
 
     @property
-    def begins_a_line(self) -> bool:
-        return self.generation > 0 and self.generation % LINE == 0
+    def is_inherited(self) -> bool:
+        return self.generation > 0 and self.generation % GENERATION_JUMP == 0
 
 
 class TransferRequest(NamedTuple):
-    """An operator's request to move a slot to the node `receiver`.
+    """An operator's request to move a slot to the node `target`.
 
     `generation` is the slot's generation when the request was made, and the request lapses once
     that changes. `stamp` is a timestamp: if two requests for a slot compete, the later one wins.
@@ -77,7 +78,7 @@ class TransferRequest(NamedTuple):
 
     generation: int
     stamp: bytes
-    receiver: bytes
+    target: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +86,7 @@ class View:
     records: Mapping[Key, MemberRecord] = field(default_factory=dict)
     slots: Mapping[int, Slot] = field(default_factory=dict)
     transfer_requests: Mapping[int, TransferRequest] = field(default_factory=dict)
-    ends: Mapping[bytes, bytes] = field(default_factory=dict)
+    removals: Mapping[bytes, bytes] = field(default_factory=dict)
     """Maps each node that has left to its replacement, or to b"" if it was removed."""
 
     def with_records(self, records: Iterable[MemberRecord]) -> View:
@@ -107,7 +108,7 @@ class View:
             other.slots.items() <= self.slots.items()
             and other.records.items() <= self.records.items()
             and other.transfer_requests.items() <= self.transfer_requests.items()
-            and other.ends.items() <= self.ends.items()
+            and other.removals.items() <= self.removals.items()
         )
 
     def generation(self, slot: int) -> int:
@@ -120,14 +121,14 @@ class View:
             [record.to_row() for _, record in sorted(self.records.items())],
             [[slot, *held] for slot, held in sorted(self.slots.items())],
             [[slot, *request] for slot, request in sorted(self.transfer_requests.items())],
-            [list(end) for end in sorted(self.ends.items())],
+            [list(end) for end in sorted(self.removals.items())],
         ]
 
 
 def merge_views(a: View, b: View) -> View:
     """Merge two views. Returns `a` itself if `b` adds nothing, and shares its unchanged parts."""
     slots = _greater(a.slots, b.slots)
-    ends = _lower(a.ends, b.ends)
+    removals = _lower(a.removals, b.removals)
     requests = _greater(a.transfer_requests, b.transfer_requests)
     lapsed = {
         slot
@@ -136,16 +137,16 @@ def merge_views(a: View, b: View) -> View:
     }
     transfer_requests = _without(requests, lapsed)
     records = _greater(a.records, b.records)
-    records = _without(records, records.keys() & {(NODE_ROLE, node) for node in ends})
+    records = _without(records, records.keys() & {(NODE_ROLE, node) for node in removals})
     parts = (
         (records, a.records),
         (slots, a.slots),
         (transfer_requests, a.transfer_requests),
-        (ends, a.ends),
+        (removals, a.removals),
     )
     if all(merged is held or merged == held for merged, held in parts):
         return a
-    return View(records, slots, transfer_requests, ends)
+    return View(records, slots, transfer_requests, removals)
 
 
 def _without(entries: Mapping[Any, Any], keys: Set[Any]) -> Mapping[Any, Any]:
@@ -171,15 +172,15 @@ def _latest(records: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
 
 def view_from(rows: Iterable[Any]) -> View:
     """Build a View from the output of `to_rows`. Raises ValueError or TypeError if invalid."""
-    records, slots, transfer_requests, ends = list(rows) or ([], [], [], [])
+    records, slots, transfer_requests, removals = list(rows) or ([], [], [], [])
     view = View(
         {},
         {_number(slot): Slot(_number(number), _id(owner)) for slot, number, owner in slots},
         {
-            _number(slot): TransferRequest(_number(number), _bytes(stamp), _id(receiver))
-            for slot, number, stamp, receiver in transfer_requests
+            _number(slot): TransferRequest(_number(number), _bytes(stamp), _id(target))
+            for slot, number, stamp, target in transfer_requests
         },
-        {_id(node): _bytes(by) for node, by in ends},
+        {_id(node): _bytes(by) for node, by in removals},
     )
     return merge_views(view, View().with_records(map(_record, records)))
 

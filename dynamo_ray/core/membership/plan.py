@@ -23,8 +23,8 @@ class PlanError(ValueError):
 class Move(NamedTuple):
     partition: int
     copy: int
-    giver: NodeId
-    receiver: NodeId
+    source: NodeId
+    target: NodeId
 
 
 @dataclass(frozen=True)
@@ -39,14 +39,14 @@ class Plan:
     def moves(self) -> tuple[Move, ...]:
         slots = zip(self.before.slots, self.after.slots, strict=True)
         return tuple(
-            Move(at // self.before.copies, at % self.before.copies, giver, receiver)
-            for at, (giver, receiver) in enumerate(slots)
-            if giver != receiver
+            Move(at // self.before.copies, at % self.before.copies, source, target)
+            for at, (source, target) in enumerate(slots)
+            if source != target
         )
 
     @property
-    def receivers(self) -> dict[int, NodeId]:
-        return {m.partition * self.before.copies + m.copy: m.receiver for m in self.moves}
+    def targets(self) -> dict[int, NodeId]:
+        return {m.partition * self.before.copies + m.copy: m.target for m in self.moves}
 
     def copies(self) -> Mapping[NodeId, tuple[int, int]]:
         """Map each node to the number of slots that it owns (before, after) the change."""
@@ -109,7 +109,7 @@ def rebalance_moves(placement: Placement) -> dict[int, NodeId]:
 
     The result is empty while other moves are in progress, because those will change the ring.
     """
-    return {} if placement.under_way else plan_rebalance(placement.ring).receivers
+    return {} if placement.under_way else plan_rebalance(placement.ring).targets
 
 
 def _with_replacements(

@@ -83,27 +83,27 @@ def _vacate_crowded(layout: Layout) -> bool:
 def _even_first_owners(layout: Layout, partition: int, copy: int) -> None:
     """Exchange a slot's move for another between the same nodes, if that evens out first owners."""
     row, firsts = layout.rows[partition], layout.excess_at[0]
-    giver, taker = layout.before[partition][copy], row[copy]
-    gap = firsts[giver] - firsts[taker] if copy else firsts[taker] - firsts[giver]
-    if gap < 3 * layout.unit or giver == HOLE:  # a smaller gap is not worth a new owner list
+    source, taker = layout.before[partition][copy], row[copy]
+    gap = firsts[source] - firsts[taker] if copy else firsts[taker] - firsts[source]
+    if gap < 3 * layout.unit or source == HOLE:  # a smaller gap is not worth a new owner list
         return
-    if not layout.takers(partners_in(row, copy)) >> giver & 1:
+    if not layout.takers(partners_in(row, copy)) >> source & 1:
         return
     others = [
-        (_scatter(layout, taker, giver, partners), other, at)
-        for partners, slots in layout.held[giver].items()
+        (_scatter(layout, taker, source, partners), other, at)
+        for partners, slots in layout.held[source].items()
         for other, at in slots
         if (at == 0) != (copy == 0) and layout.takers(partners) >> taker & 1
     ]
     if others:
         _, other, at = min(others)
         layout.move(layout.partitions[other][0], at, taker)
-        layout.move(partition, copy, giver)
+        layout.move(partition, copy, source)
 
 
-def _scatter(layout: Layout, taker: int, giver: int, partners: Row) -> int:
-    """Return how many more partitions `partners` share with `giver` than with `taker`."""
-    old, new = layout.shared[giver], layout.shared[taker]
+def _scatter(layout: Layout, taker: int, source: int, partners: Row) -> int:
+    """Return how many more partitions `partners` share with `source` than with `taker`."""
+    old, new = layout.shared[source], layout.shared[taker]
     return sum([old[node] - new.get(node, 0) for node in partners])
 
 
@@ -114,13 +114,13 @@ def _keep_positions(before: Row, after: Row) -> Row:
 
 
 class _Relief:
-    """Direct moves from `givers` with at least `surplus` to nodes that lack at least `deficit`."""
+    """Direct moves from `sources` with at least `surplus` to nodes that lack at least `deficit`."""
 
-    def __init__(self, layout: Layout, givers: Sequence[int], surplus: int, deficit: int) -> None:
+    def __init__(self, layout: Layout, sources: Sequence[int], surplus: int, deficit: int) -> None:
         self._layout, self._surplus, self._deficit = layout, surplus, deficit
         # The last ones are tried first: those whose partitions have begun to split up.
-        ordered = sorted(givers, key=lambda node: len(layout.held[node]))
-        self._givers = {node: None for node in ordered if layout.excess[node] >= surplus}
+        ordered = sorted(sources, key=lambda node: len(layout.held[node]))
+        self._sources = {node: None for node in ordered if layout.excess[node] >= surplus}
         self._takers = [node for node in layout.nodes if layout.excess[node] <= -deficit]
         moves = -sum(layout.excess[node] // layout.unit for node in self._takers)
         self._sample = max(MIN_CANDIDATES, CANDIDATES // (2 * moves + 1))
@@ -128,7 +128,7 @@ class _Relief:
     def run(self) -> None:
         # The takers take turns, so that nodes that join together can take the same partitions.
         takers = sorted(self._takers, key=self._layout.excess.__getitem__)
-        while takers and self._givers:
+        while takers and self._sources:
             takers = [taker for taker in takers if self._take(taker)]
 
     def _take(self, taker: int) -> bool:
@@ -137,18 +137,18 @@ class _Relief:
         found = {*islice(self._near(taker), self._sample), *islice(self._any(taker), self._sample)}
         if not found:
             return False
-        giver, partners = min(found, key=lambda candidate: self._cost(taker, *candidate))
+        source, partners = min(found, key=lambda candidate: self._cost(taker, *candidate))
         for partner in partners:
-            if partner in self._givers:
-                self._givers[partner] = self._givers.pop(partner)
-        least_uneven = self._best_slot(taker, giver, partners)[0]
-        while giver in self._givers and partners in layout.held[giver]:
-            uneven, _, _, row, copy = self._best_slot(taker, giver, partners)
+            if partner in self._sources:
+                self._sources[partner] = self._sources.pop(partner)
+        least_uneven = self._best_slot(taker, source, partners)[0]
+        while source in self._sources and partners in layout.held[source]:
+            uneven, _, _, row, copy = self._best_slot(taker, source, partners)
             if uneven > least_uneven:
                 break
             layout.move(layout.partitions[row][0], copy, taker)
-            if layout.excess[giver] < self._surplus:
-                del self._givers[giver]
+            if layout.excess[source] < self._surplus:
+                del self._sources[source]
             if layout.excess[taker] > -self._deficit:
                 return False
         return True
@@ -157,35 +157,35 @@ class _Relief:
         """Yield the candidates in partitions of the taker's closest partners."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
-            for giver in reversed(layout.shared[partner]):
-                if giver in self._givers:
-                    yield from (one for one in self._from(giver, taker) if partner in one[1])
+            for source in reversed(layout.shared[partner]):
+                if source in self._sources:
+                    yield from (one for one in self._from(source, taker) if partner in one[1])
 
     def _any(self, taker: int) -> Iterator[Candidate]:
-        for giver in reversed(self._givers):
-            yield from self._from(giver, taker)
+        for source in reversed(self._sources):
+            yield from self._from(source, taker)
 
-    def _from(self, giver: int, taker: int) -> Iterator[Candidate]:
+    def _from(self, source: int, taker: int) -> Iterator[Candidate]:
         layout = self._layout
-        if layout.takers_from(giver) >> taker & 1:
-            for partners in reversed(layout.held[giver]):
+        if layout.takers_from(source) >> taker & 1:
+            for partners in reversed(layout.held[source]):
                 if layout.takers(partners) >> taker & 1:
-                    yield giver, partners
+                    yield source, partners
 
-    def _cost(self, taker: int, giver: int, partners: Row) -> tuple[object, ...]:
+    def _cost(self, taker: int, source: int, partners: Row) -> tuple[object, ...]:
         layout = self._layout
-        uneven, _, skew, row, copy = self._best_slot(taker, giver, partners)
-        scatter = _scatter(layout, taker, giver, partners)
-        return uneven, scatter, skew, -layout.excess[giver], row, copy
+        uneven, _, skew, row, copy = self._best_slot(taker, source, partners)
+        scatter = _scatter(layout, taker, source, partners)
+        return uneven, scatter, skew, -layout.excess[source], row, copy
 
-    def _best_slot(self, taker: int, giver: int, partners: Row) -> tuple[int, bool, int, Row, int]:
+    def _best_slot(self, taker: int, source: int, partners: Row) -> tuple[int, bool, int, Row, int]:
         layout, slots = self._layout, []
-        owes_firsts = layout.excess_at[0][giver] - layout.excess[giver] >= layout.unit
-        for row, copy in layout.held[giver][partners]:
+        owes_firsts = layout.excess_at[0][source] - layout.excess[source] >= layout.unit
+        for row, copy in layout.held[source][partners]:
             at = layout.excess_at[copy]
-            uneven = (at[giver] <= 0 or (copy > 0 and owes_firsts)) + (at[taker] >= 0)
+            uneven = (at[source] <= 0 or (copy > 0 and owes_firsts)) + (at[taker] >= 0)
             is_new = with_owner(row, copy, taker) not in layout.partitions
-            slots.append((uneven, is_new, at[taker] - at[giver], row, copy))
+            slots.append((uneven, is_new, at[taker] - at[source], row, copy))
         return min(slots)
 
 
@@ -201,18 +201,18 @@ def _shift(layout: Layout, surplus: int, deficit: int, may_add_moves: bool) -> b
     free, costly = list(chains), list(chains)
     while goals and (free or (costly and may_add_moves)):
         only_moved = bool(free)
-        giver = (free or costly).pop(0)
-        for partners, slots in layout.held[giver].items():
+        source = (free or costly).pop(0)
+        for partners, slots in layout.held[source].items():
             takers = layout.takers(partners) & unseen
-            if takers and (slot := _next_slot(layout, slots, chains[giver], only_moved)):
+            if takers and (slot := _next_slot(layout, slots, chains[source], only_moved)):
                 if takers & goals:
                     end = min(nodes_in(takers & goals), key=layout.excess.__getitem__)
-                    for move in (*chains[giver], (*slot, end)):
+                    for move in (*chains[source], (*slot, end)):
                         layout.move(*move)
                     return True
                 unseen ^= takers
                 for taker in nodes_in(takers):
-                    chains[taker] = [*chains[giver], (*slot, taker)]
+                    chains[taker] = [*chains[source], (*slot, taker)]
                     free.append(taker)
                     costly.append(taker)
     return False

@@ -15,7 +15,13 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.membership import LINE, Slot, TransferRequest, View, merge_views
+from dynamo_ray.core.membership.membership import (
+    GENERATION_JUMP,
+    Slot,
+    TransferRequest,
+    View,
+    merge_views,
+)
 from dynamo_ray.core.membership.ring import Member, NodeId, Ring, rows_of
 
 
@@ -35,11 +41,15 @@ class Placement:
         if merged is self.view:
             return self
         before = self.view
-        if merged.records is before.records and merged.ends is before.ends:
+        if merged.records is before.records and merged.removals is before.removals:
             members = self.ring.members
         else:
             members = _members_of(self.config, merged)
-        if (members, merged.slots, merged.ends) == (self.ring.members, before.slots, before.ends):
+        if (members, merged.slots, merged.removals) == (
+            self.ring.members,
+            before.slots,
+            before.removals,
+        ):
             return replace(self, view=merged)
         ring = _ring_of(self.founded, members, merged)
         return replace(self, view=merged, ring=self.ring if ring == self.ring else ring)
@@ -57,7 +67,7 @@ class Placement:
         found: dict[int, TransferRequest] = {}
         for slot, request in self._transfer_requests(slots):
             owners = self.ring.owners(slot // self.ring.copies)
-            if request.receiver in members and request.receiver not in owners:
+            if request.target in members and request.target not in owners:
                 found[slot] = request
         return found
 
@@ -80,15 +90,15 @@ class Placement:
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
         """Return the slots that `node` took over from replaced or removed nodes, without a move."""
-        if not self.view.ends:
+        if not self.view.removals:
             return {}
         found: dict[int, Slot] = {}
         for slot in self.ring.slots_of(node):
             published, last = self.view.slots.get(slot), self._last_owner(slot)
             if node != last and not self._is_unknown(last):
-                line = self.view.generation(slot) // LINE + 1
-                found[slot] = Slot(line * LINE, node)
-            elif published is not None and published.begins_a_line:
+                line = self.view.generation(slot) // GENERATION_JUMP + 1
+                found[slot] = Slot(line * GENERATION_JUMP, node)
+            elif published is not None and published.is_inherited:
                 found[slot] = published
         return found
 
@@ -108,7 +118,7 @@ class Placement:
         copies = self.ring.copies
         for slot in range(partition * copies, (partition + 1) * copies):
             request = self.view.transfer_requests.get(slot)
-            if request is not None and request.receiver == node:
+            if request is not None and request.target == node:
                 return request.generation >= self.view.generation(slot)
         return False
 
@@ -126,14 +136,14 @@ class Placement:
 
     def _is_void(self, slot: int, request: TransferRequest) -> bool:
         owners = self.ring.owners(slot // self.ring.copies)
-        return request.receiver in owners or request.receiver in self.view.ends
+        return request.target in owners or request.target in self.view.removals
 
     @cached_property
     def _members(self) -> frozenset[NodeId]:
         return frozenset(member.node for member in self.ring.members)
 
     def _is_unknown(self, node: NodeId) -> bool:
-        return node not in self._members and node not in self.view.ends
+        return node not in self._members and node not in self.view.removals
 
     def _last_owner(self, slot: int) -> NodeId:
         published = self.view.slots.get(slot)
@@ -149,7 +159,7 @@ def _members_of(config: ClusterConfig, view: View) -> tuple[Member, ...]:
     members = {member.node: member for member in config.members}
     for node, record in view.nodes().items():
         members[node] = Member(node, record.name, record.zone, record.weight, record.machine)
-    present = members.keys() - view.ends.keys()
+    present = members.keys() - view.removals.keys()
     nodes = present if len(present) >= config.settings.n else members
     return tuple(members[node] for node in sorted(nodes))
 
@@ -160,23 +170,23 @@ def _ring_of(founded: Ring, members: tuple[Member, ...], view: View) -> Ring:
         if slot < len(slots):
             slots[slot] = published.owner
     present = {member.node: member for member in members}
-    owners = _with_heirs(slots, present, view.ends)
+    owners = _with_replacements(slots, present, view.removals)
     _reassign(owners, slots, founded.copies, sorted(present))
     return Ring(founded.partitions, founded.copies, members, tuple(owners))
 
 
-def _with_heirs(
-    slots: list[NodeId], present: Mapping[NodeId, Member], ends: Mapping[NodeId, NodeId]
+def _with_replacements(
+    slots: list[NodeId], present: Mapping[NodeId, Member], removals: Mapping[NodeId, NodeId]
 ) -> list[NodeId]:
     # Exchange each replaced node for its replacement, and each removed or unknown node for b"".
-    heirs: dict[NodeId, NodeId] = {}
+    replacements: dict[NodeId, NodeId] = {}
     for node in set(slots):
-        heir, met = node, {node}
-        while heir not in present and ends.get(heir, heir) not in met:
-            heir = ends[heir]
-            met.add(heir)
-        heirs[node] = heir if heir in present else b""
-    return list(map(heirs.__getitem__, slots))
+        replacement, met = node, {node}
+        while replacement not in present and removals.get(replacement, replacement) not in met:
+            replacement = removals[replacement]
+            met.add(replacement)
+        replacements[node] = replacement if replacement in present else b""
+    return list(map(replacements.__getitem__, slots))
 
 
 def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:

@@ -56,6 +56,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions, are_valid
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compare,
     Compared,
     CompareSubtrees,
@@ -70,9 +71,8 @@ from dynamo_ray.core.messages.repair import (
     Reap,
     Scan,
     Scanned,
-    Seal,
-    Sealed,
     SubtreeDigests,
+    TransferCommitted,
 )
 from dynamo_ray.core.messages.watches import (
     MAX_WATCHES,
@@ -96,7 +96,7 @@ _CLASSES: tuple[Any, ...] = (
     CompareSubtrees,
     Enumerate,
     Offer,
-    Seal,
+    CommitTransfer,
     Minted,
     Merged,
     Fetched,
@@ -107,7 +107,7 @@ _CLASSES: tuple[Any, ...] = (
     SubtreeDigests,
     Enumerated,
     Offered,
-    Sealed,
+    TransferCommitted,
     Refused,
     ClientPut,
     ClientGet,

@@ -57,7 +57,7 @@ class Kind(IntEnum):
     """Give the key's value a new lifetime, which is a lease. An absent key is refused."""
 
 
-class End(IntEnum):
+class Outcome(IntEnum):
     """The outcome of an operation on an exact key."""
 
     DONE = 0
@@ -80,22 +80,22 @@ def _given(held: bytes | None, given: bytes | None) -> bytes | None:
     return given
 
 
-def _held(held: bytes | None, given: bytes | None) -> bytes | End:
-    return End.REFUSED if held is None else held
+def _held(held: bytes | None, given: bytes | None) -> bytes | Outcome:
+    return Outcome.REFUSED if held is None else held
 
 
-def _sum(held: bytes | None, given: bytes | None) -> bytes | End:
+def _sum(held: bytes | None, given: bytes | None) -> bytes | Outcome:
     held, given = b"0" if held is None else held, given or b"0"
     if is_number(held) and is_number(given) and abs(total := int(held) + int(given)) <= MAX_SUM:
         return b"%d" % total
-    return End.NO_NUMBER
+    return Outcome.NO_NUMBER
 
 
 class Definition(NamedTuple):
     """What an operation takes and does. Validation, upgrades, owners and the simulator use this."""
 
     level: Level
-    new_value: Callable[[bytes | None, bytes | None], bytes | End | None] | None = None
+    new_value: Callable[[bytes | None, bytes | None], bytes | Outcome | None] | None = None
     """Maps the key's value and the given one to the new value, or to a refusal. None for a read."""
     takes_value: bool = False
     needs_ttl: bool = False
@@ -148,7 +148,7 @@ class ExactDone:
     """
 
     KIND: ClassVar[int] = 61
-    ends: Sequence[int]  # status codes (class End)
+    outcomes: Sequence[int]  # status codes (class End)
     versions: Sequence[int]  # after the operation
     values: Sequence[bytes | None]  # set after a get, an add or a failed condition
     left_ms: Sequence[int]  # the minimum remaining lifetime, or 0 if the value never expires
@@ -185,7 +185,7 @@ class FetchedExact:
     """An owner's readings of exact keys. It is sent once their registers are fsynced."""
 
     KIND: ClassVar[int] = 77
-    readings: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
+    read_replies: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
     ages_ms: Sequence[int]  # as in KeyVote, but never inverted
 
 
@@ -199,7 +199,7 @@ class Vote:
     KIND: ClassVar[int] = 64
     keys: Sequence[bytes]
     partitions: Sequence[int]
-    lines: Sequence[bytes]  # the partition's lines as the proposer knows them
+    acceptor_ids: Sequence[bytes]  # the partition's lines as the proposer knows them
     ballots: Sequence[bytes]
     contents: Sequence[bytes | None]
     following: Sequence[bytes]  # with an accept: the proposer's next ballot, to promise in advance
@@ -212,16 +212,16 @@ class Voted:
 
     KIND: ClassVar[int] = 65
     done: Sequence[bool]
-    lines: Sequence[bytes]
+    acceptor_ids: Sequence[bytes]
     promised: Sequence[bytes]
     accepted: Sequence[bytes]
     contents: Sequence[bytes | None]
     ages_ms: Sequence[int]
-    floors: Sequence[bytes]
+    watermarks: Sequence[bytes]
 
     def rows(self) -> Iterator[KeyVote]:
-        columns = self.done, self.lines, self.promised, self.accepted, self.contents
-        return starmap(KeyVote, zip(*columns, self.ages_ms, self.floors, strict=True))
+        columns = self.done, self.acceptor_ids, self.promised, self.accepted, self.contents
+        return starmap(KeyVote, zip(*columns, self.ages_ms, self.watermarks, strict=True))
 
 
 class KeyVote(NamedTuple):
@@ -231,14 +231,16 @@ class KeyVote(NamedTuple):
     """
 
     done: bool
-    lines: bytes = b""  # the owner's lines, if they differ from the proposer's or it cannot vote
+    acceptor_ids: bytes = (
+        b""  # the owner's lines, if they differ from the proposer's or it cannot vote
+    )
     promised: bytes = b""
     accepted: bytes = b""
     content: bytes | None = None  # the accepted content, or None if the proposer already has it
     # The time since the owner first saw the write that set the value's lifetime. If the owner has
     # estimated it from system clocks, it is inverted (~), and so negative.
     age_ms: int = 0
-    floor: bytes = b""  # the partition's floor, if the owner has no register for this key
+    watermark: bytes = b""  # the partition's floor, if the owner has no register for this key
 
 
 @value
@@ -250,7 +252,7 @@ class RecoverRegisters:
 
     KIND: ClassVar[int] = 66
     partition: int
-    lines: bytes
+    acceptor_ids: bytes
     after: bytes
     accepts_loss: bool = False
 
@@ -262,8 +264,8 @@ class RecoveredRegisters:
     KIND: ClassVar[int] = 67
     keys: Sequence[bytes]
     registers: Sequence[bytes]
-    memory: bytes  # the sender's encoded metadata of the partition (core/exact/metadata.py)
-    lines: bytes  # the current lines if the heir's are out of date; the page is then empty
+    meta: bytes  # the sender's encoded metadata of the partition (core/exact/metadata.py)
+    acceptor_ids: bytes  # the current lines if the heir's are out of date; the page is then empty
     last: bool
 
 
@@ -277,7 +279,7 @@ class TransferRegisters:
     first: bool  # if set, the receiver drops its old registers of the partition
     keys: Sequence[bytes]
     registers: Sequence[bytes | None]
-    memory: bytes = b""  # on the last page only: the giver's metadata of the partition
+    meta: bytes = b""  # on the last page only: the giver's metadata of the partition
 
 
 @value
@@ -312,7 +314,7 @@ class ListBallots:
 
     KIND: ClassVar[int] = 90
     partition: int
-    lines: bytes
+    acceptor_ids: bytes
     cutoff: bytes
     after: bytes
 
@@ -324,19 +326,19 @@ class Ballots:
     KIND: ClassVar[int] = 91
     keys: Sequence[bytes]
     ballots: Sequence[bytes]
-    floor: bytes
+    watermark: bytes
     last: bool
 
 
 @value
 class SetCutoff:
-    """A request that an owner store a compaction's cutoff, and raise its floor to `floor`."""
+    """A request that an owner store a compaction's cutoff, and raise its floor to `watermark`."""
 
     KIND: ClassVar[int] = 92
     partition: int
-    lines: bytes
+    acceptor_ids: bytes
     cutoff: bytes
-    floor: bytes
+    watermark: bytes
     has_all_owners: bool  # if so, no owner has outdated values, and cutoffs up to this one end
 
 

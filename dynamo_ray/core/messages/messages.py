@@ -227,13 +227,13 @@ class PutDone:
 class GetDone:
     """The reply to a client's gets: each key's state, or None if it is absent or the get failed.
 
-    `seals` holds a MAC for each key's causal context, so that clients cannot forge contexts.
+    `macs` holds a MAC for each key's causal context, so that clients cannot forge contexts.
     `degraded` flags keys that missed the read quorum, as a list of indexes or one bool for all.
     """
 
     KIND: ClassVar[int] = 51
     states: Sequence[bytes | None]
-    seals: Sequence[bytes]
+    macs: Sequence[bytes]
     degraded: bool | Sequence[int] = False
     failures: Sequence[Failure] = ()
 

@@ -25,7 +25,7 @@ class AgreedValue(NamedTuple):
     left_ms: int
 
 
-def encode_reading(stamp: bytes, value: bytes | None, version: int, ttl_ms: int) -> bytes | None:
+def encode_read_reply(stamp: bytes, value: bytes | None, version: int, ttl_ms: int) -> bytes | None:
     """Return an owner's reading of an exact key, or None if the value is too large."""
     if value is None:
         return HEAD.pack(False, 0, 0, len(stamp)) + stamp
@@ -34,22 +34,22 @@ def encode_reading(stamp: bytes, value: bytes | None, version: int, ttl_ms: int)
     return HEAD.pack(True, version, ttl_ms, len(stamp)) + stamp + value
 
 
-def has_value(reading: bytes | None) -> bool:
-    return reading is not None and bool(reading[0])
+def has_value(read_reply: bytes | None) -> bool:
+    return read_reply is not None and bool(read_reply[0])
 
 
 def most_common(
-    readings: Sequence[bytes | None], ages_ms: Sequence[int]
+    read_replies: Sequence[bytes | None], ages_ms: Sequence[int]
 ) -> tuple[bytes, list[int]]:
     """Return the reading that most owners gave, and the ages that those owners reported."""
-    best = max(filter(None, readings), key=readings.count, default=b"")
-    return best, [age_ms for one, age_ms in zip(readings, ages_ms, strict=True) if one == best]
+    best = max(filter(None, read_replies), key=read_replies.count, default=b"")
+    return best, [age_ms for one, age_ms in zip(read_replies, ages_ms, strict=True) if one == best]
 
 
-def agreed_value(reading: bytes, age_ms: int) -> AgreedValue | None:
+def agreed_value(read_reply: bytes, age_ms: int) -> AgreedValue | None:
     """Decode a majority's reading. Return None if it has expired, which only a vote can decide."""
-    is_present, version, ttl_ms, length = HEAD.unpack_from(reading)
+    is_present, version, ttl_ms, length = HEAD.unpack_from(read_reply)
     if 0 < ttl_ms <= age_ms:
         return None
-    value = reading[HEAD.size + length :] if is_present else None
+    value = read_reply[HEAD.size + length :] if is_present else None
     return AgreedValue(version, value, ttl_ms - age_ms if ttl_ms else 0)

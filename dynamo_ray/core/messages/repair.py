@@ -98,7 +98,7 @@ class Offer:
 
 
 @value
-class Seal:
+class CommitTransfer:
     """A giver's request that the receiver of a move fsync the slot's data and keep it.
 
     The receiver records this on disk and replies. Only then does the giver hand over the slot.
@@ -123,7 +123,7 @@ class Offered:
 
 
 @value
-class Sealed:
+class TransferCommitted:
     KIND: ClassVar[int] = 29
 
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 from heapq import nsmallest
 from typing import Any
 
-from dynamo_ray.core.exact.ballots import LENGTH, LINE_BYTES, content_in
-from dynamo_ray.core.exact.content import ENTRY, HEAD, is_over, is_punctual, lifetime_of
+from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
+from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Reply
@@ -28,14 +28,16 @@ PAGE_KEYS = 1000
 def page(owner: ExactOwner, to: Any, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
     keys = nsmallest(PAGE_KEYS, (key for key in held if key > request.after))
-    marks = [summary_of(held[key]).to_bytes() for key in keys]
+    summaries = [summary_of(held[key]).to_bytes() for key in keys]
     is_complete = has_all_votes(owner, request.partition)
-    return registers.reply_after_all(to, Copied(keys, marks, PAGE_KEYS, is_complete))
+    return registers.reply_after_all(to, Copied(keys, summaries, PAGE_KEYS, is_complete))
 
 
 def has_all_votes(owner: ExactOwner, partition: int) -> bool:
-    slot, memory = owner.acceptor.slot_of(partition), owner.acceptor.memory(partition)
-    return slot is not None and memory.holds(*slot, slot[0] % (len(memory.lines) // LINE_BYTES))
+    slot, meta = owner.acceptor.slot_of(partition), owner.acceptor.meta(partition)
+    return slot is not None and meta.holds(
+        *slot, slot[0] % (len(meta.acceptor_ids) // ACCEPTOR_ID_BYTES)
+    )
 
 
 def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> KeySummary:
@@ -46,7 +48,7 @@ def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int)
         if ttl_ms := lifetime_of(content)[0]:
             partition = partition_of(key, len(owner.registers.maps))
             age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
-            if is_over(ttl_ms, is_punctual(content), age_ms):
+            if is_over(ttl_ms, has_no_margin(content), age_ms):
                 is_estimated = owner.acceptor.is_estimated((partition, key))
                 return KeySummary(summary.ballot, 0, PROBABLY_EXPIRED if is_estimated else 0)
     return summary

@@ -54,6 +54,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compare,
     CompareSubtrees,
     Confirm,
@@ -63,7 +64,6 @@ from dynamo_ray.core.messages.repair import (
     Offer,
     Reap,
     Scan,
-    Seal,
 )
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.ranges import RangeQueries
@@ -72,12 +72,12 @@ from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.repair.compare import answer_comparison, is_valid_comparison
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.forget import confirm, reap
-from dynamo_ray.core.repair.handover import Handover, Publish
 from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
 from dynamo_ray.core.repair.reap import Reaper
-from dynamo_ray.core.repair.receive import UNKNOWN_MOVE, Grant, Receiver
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
+from dynamo_ray.core.repair.transfer_source import Publish, TransferSource
+from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER, Grant, TransferTarget
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
@@ -159,8 +159,8 @@ class Node:
         self.exact: ExactOwner | None = None
         self._watches: OwnerWatches | None = None
         self._exact_out: list[Any] = []  # effects from handlers that cannot return any
-        self.handover = Handover(replica, settings)
-        self.receiver = Receiver(replica, granted or {})
+        self.source = TransferSource(replica, settings)
+        self.target = TransferTarget(replica, granted or {})
         self.admission = WriteAdmission(replica)
         self._ranges = RangeQueries(replica)
         answers_after = Durability[settings.durability].answers_after
@@ -186,22 +186,22 @@ class Node:
         self.on_placement(placement)
         # Copies of partitions that the node does not own may be incomplete, except those that it
         # has promised to keep (rule proven-copies).
-        unsure = frozenset(range(ring.partitions)) - replica.owned - self.receiver.promised
+        unsure = frozenset(range(ring.partitions)) - replica.owned - self.target.promised
         replica.doubted |= unsure
 
     def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
         self._watches = OwnerWatches(exact.acceptor)
-        self.handover.begin_votes(exact.acceptor)
+        self.source.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
 
     def on_placement(self, placement: Placement) -> None:
         before, self._ring = self._ring, placement.ring
-        self._is_removed = self.replica.node in placement.view.ends
+        self._is_removed = self.replica.node in placement.view.removals
         self.contact.on_view(placement.view)
         self.replica.on_placement(placement)
-        self.handover.on_placement(placement)
-        self.receiver.on_placement(placement)
+        self.source.on_placement(placement)
+        self.target.on_placement(placement)
         if self.exact is not None:
             self._exact_out += self.exact.on_placement(placement)
         if placement.ring is not before:
@@ -214,13 +214,13 @@ class Node:
     def to_rebuild(self) -> frozenset[int]:
         """The doubted partitions that this node may now rebuild from the other owners' data."""
         # A partition taken over from a replaced node must wait until the other owners know of that.
-        return self.replica.doubted - self.handover.inheriting
+        return self.replica.doubted - self.source.inheriting
 
     @property
     def strays(self) -> int:
         """The number of other nodes' partitions of which this node may hold the only data."""
         spare = self.exact.acceptor.spare if self.exact is not None else set()
-        return len(self.receiver.strays | spare)
+        return len(self.target.strays | spare)
 
     def on_request(
         self,
@@ -241,7 +241,7 @@ class Node:
         refused = _check_deadline(message, expires_ms, now_ms, self._mint_max_ms)
         if refused is None and self._is_removed and isinstance(message, Mint | Merge):
             refused = OTHER_EPOCH  # a removed node could never pass these writes on
-        ring, owned, closed = self._ring, self.replica.owned, self.handover.closed
+        ring, owned, closed = self._ring, self.replica.owned, self.source.closed
         refused = refused or check_epoch(ring, owned, closed, message, epoch)
         refused = refused or self.admission.merge_refusal(message)
         if refused is not None:
@@ -266,11 +266,11 @@ class Node:
         if not isinstance(message, TransferRegisters):
             refusal_if_full = self.admission.exact_refusal(message)
             return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]
-        offered = self.receiver.offered(message.partition, message.token)
-        self.receiver.on_activity(message.partition, now_ms)
+        offered = self.target.offered(message.partition, message.token)
+        self.target.on_activity(message.partition, now_ms)
         if offered is None:
-            return [Reply(to, UNKNOWN_MOVE)]
-        return [*self.exact.on_entrust(to, message, *offered)]
+            return [Reply(to, UNKNOWN_TRANSFER)]
+        return [*self.exact.on_transfer_registers(to, message, *offered)]
 
     def _serve(self, to: Any, message: Any, now_ms: int) -> Sequence[Any]:
         replica = self.replica
@@ -279,14 +279,14 @@ class Node:
         if isinstance(message, Merge):
             return replica.on_merge(to, message)
         if isinstance(message, Offer):
-            return self.receiver.on_offer(to, message, now_ms)
-        if isinstance(message, Seal):
-            return self.receiver.on_seal(to, message)
+            return self.target.on_offer(to, message, now_ms)
+        if isinstance(message, CommitTransfer):
+            return self.target.on_commit(to, message)
         if isinstance(message, Copy | Scan):
             return [page_of(replica, to, message, self._page_bytes)]
         if isinstance(message, Compare | CompareSubtrees | Enumerate):
             if is_valid_comparison(message, len(replica.maps)):
-                self.receiver.on_activity(message.partition, now_ms)
+                self.target.on_activity(message.partition, now_ms)
             return answer_comparison(replica, to, message)
         if isinstance(message, Confirm):
             return confirm(replica, to, message, self._wall_ms - self._grace_ms)
@@ -396,15 +396,15 @@ class Node:
         effects: list[Any] = self.contact.on_tick(self.replica.hints.owners(), unreachable)
         skip = unreachable | self.contact.interrupted | self.admission.paused_peers(now_ms)
         effects += [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
-        if self.replica.lives.begun:
+        if self.replica.dots.begun:
             effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
             effects += self.reaper.on_tick(now_ms, wall_ms, unreachable)
             self.rounds.on_tick(now_ms, unreachable)
             self.replica.forest.on_tick()
             effects += self.sync.on_tick(now_ms)
-            effects += self.handover.on_tick(now_ms, unreachable, self._is_quiet)
-            effects += self.receiver.on_tick(now_ms)
+            effects += self.source.on_tick(now_ms, unreachable, self._is_quiet)
+            effects += self.target.on_tick(now_ms)
         if self.exact is not None:
             effects += self.exact.on_tick(now_ms, wall_ms, unreachable)
         if self._watches is not None:
@@ -424,7 +424,7 @@ class Node:
         exact = self.exact.on_wake(self._now_ms) if self.exact is not None else []
         ranges = self._ranges.on_wake(self._now_ms)
         watches = self._watches.on_wake(self._now_ms) if self._watches is not None else []
-        return self._perform([*exact, *self.handover.on_wake(self._now_ms), *ranges, *watches])
+        return self._perform([*exact, *self.source.on_wake(self._now_ms), *ranges, *watches])
 
     def on_votes_synced(self, position: int) -> list[Out]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
@@ -434,13 +434,13 @@ class Node:
 
     def on_peer_view(self, node: bytes, view: View) -> None:
         self.contact.on_exchanged(node)
-        self.handover.on_peer_view(node, view)
+        self.source.on_peer_view(node, view)
 
     def on_published(self, is_durable: bool) -> list[Out]:
-        return self._perform(self.handover.on_published(is_durable))
+        return self._perform(self.source.on_published(is_durable))
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Out]:
-        return self._perform(self.receiver.on_granted(grant, is_durable))
+        return self._perform(self.target.on_granted(grant, is_durable))
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
         self._now_ms = max(self._now_ms, now_ms)
@@ -457,13 +457,13 @@ class Node:
             return self._perform(self.exact.on_peer(node, request, reply, self._now_ms))
         if self.sync.has_sent(request):
             return self._perform(self.sync.on_end(reply, self._now_ms))
-        if self.handover.has_sent(request):
-            return self._perform(self.handover.on_peer(request, reply, self._now_ms))
+        if self.source.has_sent(request):
+            return self._perform(self.source.on_peer(request, reply, self._now_ms))
         if isinstance(request, Reap):
             self.reaper.on_reaped(node)
         elif isinstance(request, Merge) and request.durable:  # the delivery of a hinted copy
             if isinstance(reply, Merged):
-                return self._perform(self.replica.on_delivered(node, self.receiver.must_keep))
+                return self._perform(self.replica.on_delivered(node, self.target.must_keep))
             self.admission.on_not_delivered(node, reply, self._now_ms)
         elif isinstance(reply, Confirmed):
             return self._perform(self.reaper.on_confirmed(node, request, reply))
@@ -501,7 +501,7 @@ class Node:
 
     def _serve_locally(self, message: Any) -> list[Out]:
         """Handle a request that this node sends to itself, without checking the epoch."""
-        to, owned, closed = LocalCaller(message), self.replica.owned, self.handover.closed
+        to, owned, closed = LocalCaller(message), self.replica.owned, self.source.closed
         if isinstance(message, Merge) and check_epoch(
             self._ring, owned, closed, message, ANY_EPOCH
         ):

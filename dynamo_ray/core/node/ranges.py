@@ -37,7 +37,7 @@ class RangeQueries:
     def begin_exact(self, exact: ExactOwner) -> None:
         self._exact = exact
         self._indexes[True] = KeyIndex(exact.registers.maps)
-        exact.registers.mark = self._indexes[True].mark
+        exact.registers.on_changed = self._indexes[True].on_changed
 
     def on_request(self, to: Any, message: Range, now_ms: int) -> Sequence[Any]:
         if self._indexes[message.exact].build_step():
@@ -93,9 +93,11 @@ class RangeQueries:
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
         rows = zip(keys, states, strict=True)
-        marks = [live_summary_of(exact, key, one, now_ms).to_bytes() for key, one in rows]
+        summaries = [live_summary_of(exact, key, one, now_ms).to_bytes() for key, one in rows]
         cutoffs = sorted(exact.acceptor.cutoffs.items())
-        return exact.registers.reply_after_all(to, Ranged(keys, marks, is_last, doubted, cutoffs))
+        return exact.registers.reply_after_all(
+            to, Ranged(keys, summaries, is_last, doubted, cutoffs)
+        )
 
 
 def _count_fitting(states: Sequence[bytes]) -> int:

@@ -59,7 +59,7 @@ class WriteAdmission:
     @property
     def log_failed(self) -> bool:
         """Whether a log append has failed and the node has not yet begun a new incarnation."""
-        return not self._replica.lives.begun
+        return not self._replica.dots.begun
 
     @property
     def shortage(self) -> str:
@@ -69,7 +69,7 @@ class WriteAdmission:
 
     @property
     def has_capacity(self) -> bool:
-        return not self.disk.is_low and not self.memory.is_full and self._replica.lives.begun
+        return not self.disk.is_low and not self.memory.is_full and self._replica.dots.begun
 
     @property
     def recheck_bytes(self) -> int:

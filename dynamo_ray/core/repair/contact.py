@@ -20,8 +20,8 @@ class Contact:
         """The nodes that get no hints, because they may have ended this node's membership."""
 
     def on_view(self, view: View) -> None:
-        self._is_member = self._me not in view.ends
-        self.interrupted.difference_update(view.ends)
+        self._is_member = self._me not in view.removals
+        self.interrupted.difference_update(view.removals)
 
     def on_interrupted(self, nodes: Iterable[bytes]) -> None:
         self.interrupted.update(nodes)

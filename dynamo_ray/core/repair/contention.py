@@ -20,7 +20,7 @@ def in_sending_order(slots: Iterable[int]) -> list[int]:
     return sorted(slots, key=lambda slot: slot * GOLDEN_RATIO % 2**32)
 
 
-def competing_givers(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
+def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
     """Return how many givers use the busiest of the machines that the moves of `me` use.
 
     A giver counts fully on its own machine, and on another by the fraction of its slots that go
@@ -28,15 +28,15 @@ def competing_givers(placement: Placement, me: bytes, unreachable: frozenset[byt
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}
-    targets = defaultdict[bytes, list[str]](list)
+    used_by = defaultdict[bytes, list[str]](list)
     for slot, request in placement.under_way.items():
-        if ring.slots[slot] not in unreachable and request.receiver not in unreachable:
-            targets[ring.slots[slot]].append(machines[request.receiver])
-    if me not in targets:
+        if ring.slots[slot] not in unreachable and request.target not in unreachable:
+            used_by[ring.slots[slot]].append(machines[request.target])
+    if me not in used_by:
         return 1.0
-    givers = dict.fromkeys([machines[me], *targets[me]], 0.0)
-    for giver, used in targets.items():
-        for machine, slots in {**Counter(used), machines[giver]: len(used)}.items():
-            if machine in givers:
-                givers[machine] += slots / len(used)
-    return max(givers.values())
+    sources = dict.fromkeys([machines[me], *used_by[me]], 0.0)
+    for source, used in used_by.items():
+        for machine, slots in {**Counter(used), machines[source]: len(used)}.items():
+            if machine in sources:
+                sources[machine] += slots / len(used)
+    return max(sources.values())

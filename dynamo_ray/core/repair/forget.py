@@ -81,5 +81,5 @@ def _remove(
     of[key] = without_writers(held, writers_in(writers))
     # The removal may expose an older writer id of this node, which must not be used again
     # (rule new-lives).
-    replica.lives.watch(key, held, of[key])
+    replica.dots.watch(key, held, of[key])
     changes.add(partition, key, held, of[key], b"")

@@ -48,13 +48,13 @@ class MergeLocally:
 
 
 @value
-class MarkComplete:
-    """Effect: record on disk that `partitions` are no longer doubted, then call `on_marked`."""
+class RecordComplete:
+    """Effect: record on disk that `partitions` are no longer doubted, then call `on_recorded`."""
 
     partitions: frozenset[int]
 
 
-Out = RequestCopy | MergeLocally | MarkComplete
+Out = RequestCopy | MergeLocally | RecordComplete
 
 
 class _Progress:
@@ -89,7 +89,7 @@ class Rebuild:
         self._max_parallel = MAX_PARALLEL
         self._unreachable: frozenset[bytes] = frozenset()
         self._now = 0.0
-        self._marking: frozenset[int] = frozenset()
+        self._recording: frozenset[int] = frozenset()
 
     def on_tick(
         self,
@@ -110,8 +110,8 @@ class Rebuild:
         out = self._start_more()
         # Partitions that this node does not own stay in doubt, because it may own them later.
         sure = frozenset(p for p in doubted & owned if self._is_enough(p))
-        if sure and not self._marking:
-            self._marking = sure
+        if sure and not self._recording:
+            self._recording = sure
             out.append(MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True)))
         return out
 
@@ -154,15 +154,15 @@ class Rebuild:
             current.merged[current.node] = current.complete
         return self._continue(partition, current)
 
-    def on_marked(self) -> None:
-        for partition in self._marking:
+    def on_recorded(self) -> None:
+        for partition in self._recording:
             self._progress.pop(partition, None)
-        self._marking = frozenset()
+        self._recording = frozenset()
 
     def _on_fsynced(self, is_merged: bool) -> list[Out]:
         if is_merged:
-            return [MarkComplete(self._marking)]
-        self._marking = frozenset()
+            return [RecordComplete(self._recording)]
+        self._recording = frozenset()
         return []
 
     def _current(self, node: bytes, request: Copy) -> _Progress | None:

@@ -1,8 +1,8 @@
 """The last step of a slot move: the giver keeps its copy until the receiver has taken over.
 
 The receiver may be lost, or lose its disk, after it has sealed the move. The giver's copy can then
-be the only one. So once the new owner is published, the giver repeats the `Seal`. The receiver
-confirms it only if it knows of the change, and has not restarted since it stored the data.
+be the only one. So once the new owner is published, the giver repeats the `CommitTransfer`. The
+receiver confirms it only if it knows of the change, and has not restarted since it stored the data.
 
 With that confirmation the giver deletes its copy (receive.py). If the receiver cannot confirm, or
 has left the cluster, the giver delivers the copy to the partition's owners as hints instead.
@@ -15,7 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Refused, Send
-from dynamo_ray.core.messages.repair import Seal, Sealed
+from dynamo_ray.core.messages.repair import CommitTransfer, TransferCommitted
 from dynamo_ray.core.replica.replica import Replica
 
 
@@ -30,14 +30,14 @@ class Release:
     def is_idle(self) -> bool:
         return not self._questions
 
-    def on_published(self, receiver: bytes, seal: Seal) -> None:
-        self._end(seal.partition)
-        if receiver not in self._ended and seal.partition not in self._replica.owned:
-            self._questions[seal.partition] = Send(receiver, seal)
-            self._replica.unconfirmed.add(seal.partition)
+    def on_published(self, target: bytes, commit: CommitTransfer) -> None:
+        self._end(commit.partition)
+        if target not in self._ended and commit.partition not in self._replica.owned:
+            self._questions[commit.partition] = Send(target, commit)
+            self._replica.unconfirmed.add(commit.partition)
 
     def on_placement(self, placement: Placement) -> None:
-        self._ended = frozenset(placement.view.ends)
+        self._ended = frozenset(placement.view.removals)
         for partition, question in list(self._questions.items()):
             if question.node in self._ended or partition in self._replica.owned:
                 self._end(partition)
@@ -52,14 +52,16 @@ class Release:
         return due
 
     def has_sent(self, request: Any) -> bool:
-        question = self._questions.get(request.partition) if isinstance(request, Seal) else None
+        question = (
+            self._questions.get(request.partition) if isinstance(request, CommitTransfer) else None
+        )
         return question is not None and question.message is request
 
-    def on_peer(self, request: Seal, reply: Any) -> None:
+    def on_peer(self, request: CommitTransfer, reply: Any) -> None:
         partition = request.partition
         self._in_flight.discard(partition)
-        if isinstance(reply, Sealed):
-            self._replica.handed_over[partition] = self._questions[partition].node
+        if isinstance(reply, TransferCommitted):
+            self._replica.transferred_to[partition] = self._questions[partition].node
             self._end(partition)
         elif isinstance(reply, Refused) and reply.code == Code.NOT_READY:
             self._end(partition)

@@ -29,7 +29,7 @@ class SlotReplacement:
     def __init__(self, me: bytes) -> None:
         self._me = me
         self._copies = 1
-        self._ends: Mapping[bytes, bytes] = {}
+        self._removals: Mapping[bytes, bytes] = {}
         self._published: Mapping[int, Slot] = {}
         self._others: dict[int, frozenset[bytes]] = {}
         self._aware: dict[tuple[int, Slot, bool], set[bytes]] = {}
@@ -44,7 +44,7 @@ class SlotReplacement:
 
     def on_placement(self, placement: Placement, doubted: frozenset[int]) -> None:
         ring, self._copies = placement.ring, placement.ring.copies
-        self._ends, self._published = placement.view.ends, placement.view.slots
+        self._removals, self._published = placement.view.removals, placement.view.slots
         self._unclaimed = placement.unclaimed(self._me)
         self.slots, before = {}, self._aware
         self._others, self._aware = {}, {}
@@ -59,12 +59,12 @@ class SlotReplacement:
         self._drop_confirmed()
 
     def on_peer_view(self, node: bytes, view: View) -> None:
-        is_aware_of_ends = self._ends.items() <= view.ends.items()
+        knows_removals = self._removals.items() <= view.removals.items()
         for slot, own_slot in self.slots.items():
             if self._is_published(slot, own_slot):
                 is_aware = view.slots.get(slot) == own_slot
             else:
-                is_aware = is_aware_of_ends
+                is_aware = knows_removals
             if is_aware:
                 self._aware[self._step(slot)].add(node)
         self._drop_confirmed()

@@ -218,7 +218,7 @@ class AntiEntropy:
         if isinstance(request, Compare) and isinstance(reply, Compared):
             return self._on_compared(current, reply)
         if isinstance(request, CompareSubtrees) and isinstance(reply, SubtreeDigests):
-            return self._on_descended(current, reply)
+            return self._on_subtree_digests(current, reply)
         if isinstance(request, Enumerate) and isinstance(reply, Enumerated):
             return self._on_page(current, reply)
         return isinstance(request, Merge) and isinstance(reply, Merged)
@@ -236,7 +236,7 @@ class AntiEntropy:
             current.branches = differing(ours, reply.branches)
         return True
 
-    def _on_descended(self, current: Comparison, reply: SubtreeDigests) -> bool:
+    def _on_subtree_digests(self, current: Comparison, reply: SubtreeDigests) -> bool:
         forest, partition = self._replica.forest, current.task.partition
         if len(reply.buckets) != len(current.branches) * WIDTH:
             return False

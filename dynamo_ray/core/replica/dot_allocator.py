@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from array import array
 
-from dynamo_ray.core.versions.clock import LIFE_BYTES, Dot
+from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot
 from dynamo_ray.core.versions.mint import own_dot
 from dynamo_ray.core.versions.version import clock_of
 
@@ -42,11 +42,11 @@ class DotAllocator:
         last = own_dot(held, self.prefix) if held is not None else None
         if last is not None and key not in self.ended:
             return Dot(last.writer, last.counter + 1)
-        return Dot(self.prefix + self.next_life(), 1)
+        return Dot(self.prefix + self.next_key_epoch(), 1)
 
-    def next_life(self) -> bytes:
+    def next_key_epoch(self) -> bytes:
         self.last[0] += 1
-        return self.last[0].to_bytes(LIFE_BYTES, "big")
+        return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
         """Make the next mint for `key` use a new writer id if a change brought back an old one.

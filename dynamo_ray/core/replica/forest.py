@@ -90,7 +90,7 @@ class MerkleForest:
         self._effort = COST_PER_TICK
         self._ticks = 0
 
-    def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+    def on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
         """Record that `keys` have changed, so that their Merkle buckets are rehashed later.
 
         `partitions` has each key's partition. The caller must not modify either sequence later.

@@ -29,7 +29,7 @@ class KeyIndex:
         self._was_used = self._is_built = False
         self._used_ms = 0
 
-    def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+    def on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
         of = self._sorted_keys
         if not of or of.keys().isdisjoint(partitions):
             return  # the usual case: no reader needs these partitions

@@ -102,11 +102,11 @@ class Replica:
         # The partitions that were given away: those whose receiver has yet to confirm the move,
         # and the others with their receivers (rule sealed-handover).
         self.unconfirmed: set[int] = set()
-        self.handed_over: dict[int, bytes] = {}
+        self.transferred_to: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)
         keep_ms = int(settings.times.remember_s * 1000)
         self.puts = RecentPuts(keep_ms, settings.limits.remembered_puts)
-        self.lives = DotAllocator(node)
+        self.dots = DotAllocator(node)
         self.queue = WriteQueue()
         self.forest = MerkleForest(maps)
         self.key_index = KeyIndex(maps)
@@ -126,14 +126,14 @@ class Replica:
         self.hints.load(hints, self.maps)
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        self.lives.begin(incarnation)
+        self.dots.begin(incarnation)
 
     def on_mint(self, to: Any, message: Mint, now_ms: int) -> list[Effect]:
         """Mint a version for each key in `message` at wall time `now_ms`, and reply to `to`.
 
         Some keys may fail while the others succeed.
         """
-        if not self.lives.begun:
+        if not self.dots.begun:
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
             return [Reply(to, HINTS_FULL)]
@@ -187,7 +187,7 @@ class Replica:
 
     def _on_fast_changes(self, changed: FastChanges) -> None:
         self.puts.enforce_limit()
-        self._mark(changed.partitions, changed.keys)
+        self._on_changed(changed.partitions, changed.keys)
         for owner, key, partition, size in changed.hinted:
             self.kept += self.hints.partition_of(owner, key) is None
             self.hints.add(owner, key, partition, size)
@@ -195,7 +195,9 @@ class Replica:
     def on_placement(self, placement: Placement) -> None:
         """Update the owned partitions and the hints for a new ring. No data is deleted here."""
         before, self.owned = self.owned, placement.owned(self.node)
-        self.handed_over = {p: to for p, to in self.handed_over.items() if p not in self.owned}
+        self.transferred_to = {
+            p: to for p, to in self.transferred_to.items() if p not in self.owned
+        }
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
 
@@ -205,8 +207,8 @@ class Replica:
     def on_append_failed(self, appended: int = 0) -> list[Effect]:
         """Roll back all changes after log position `appended` and request a new incarnation."""
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
-            self._mark(changes.partitions, changes.keys)
-        self.lives.end()
+            self._on_changed(changes.partitions, changes.keys)
+        self.dots.end()
         return [Renew()]
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
@@ -242,7 +244,7 @@ class Replica:
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
         self.puts.remember(replaced(state, None))
-        self.lives.forget(key)
+        self.dots.forget(key)
         del self.maps[partition][key]
 
     def on_not_delivered(self, owner: bytes) -> None:
@@ -282,7 +284,7 @@ class Replica:
             return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
         body = VersionBody(kind, now_ms, expiry_of(ttl_ms, now_ms), operation, value or b"")
-        dot = self.lives.next_dot(key, held)
+        dot = self.dots.next_dot(key, held)
         try:
             minted = mint(held, dot, context, body)
         except MalformedStateError:
@@ -299,7 +301,7 @@ class Replica:
         if self._has_too_many_siblings(held, state):
             return TOO_MANY_SIBLINGS
         self._store(key, partition, held, state, changes, removed, delta)
-        self.lives.on_minted(key, dot, state, context is not None)
+        self.dots.on_minted(key, dot, state, context is not None)
         return Code.OK, delta, minted.context
 
     def _result_of_retry(
@@ -338,7 +340,7 @@ class Replica:
             if replaced_here and len(self._corrected) < MAX_CORRECTIONS:
                 self._corrected[key] = partition
             self._store(key, partition, held, merged, changes, removed, delta)
-            self.lives.watch(key, held, merged)
+            self.dots.watch(key, held, merged)
 
     @property
     def has_corrections(self) -> bool:
@@ -430,14 +432,14 @@ class Replica:
         return [record, Reply(to, message, record.position, durable)]
 
     def record(self, changes: Changes) -> Persist:
-        self._mark(changes.partitions, changes.keys)
+        self._on_changed(changes.partitions, changes.keys)
         position = self.queue.add(changes)
         hints = [self.hints.of(key) for key in changes.keys] if len(self.hints) else ()
         return Persist(position, changes.partitions, changes.keys, changes.records, hints)
 
-    def _mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        self.forest.mark(partitions, keys)
-        self.key_index.mark(partitions, keys)
+    def _on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+        self.forest.on_changed(partitions, keys)
+        self.key_index.on_changed(partitions, keys)
 
     def _deliver(self, owner: bytes) -> list[Effect]:
         hinted_merge = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)

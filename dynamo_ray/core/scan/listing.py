@@ -37,7 +37,7 @@ class Listed:
     """
 
     keys: Sequence[bytes]
-    marks: Sequence[Mapping[bytes, bytes]]  # per key: owner -> encoded ballot, version and size
+    summaries: Sequence[Mapping[bytes, bytes]]  # per key: owner -> encoded ballot, version and size
     incomplete: Sequence[bytes]
 
 
@@ -86,8 +86,10 @@ class ExactListing:
             return [FetchView(refusing, pause_s)]
         incomplete = [node for node in self._owners if node not in whole]
         if is_short:
-            heirs = sum(isinstance(page, Page) and not page.complete for page in pages.values())
-            return [TooFewOwners(incomplete, heirs > most_without)]
+            recovering = sum(
+                isinstance(page, Page) and not page.complete for page in pages.values()
+            )
+            return [TooFewOwners(incomplete, recovering > most_without)]
         end = min((page.keys[-1] for page in whole.values() if not page.last), default=None)
         listed = _listed(whole, end, incomplete)
         if end is None:
@@ -100,7 +102,7 @@ def _listed(pages: Mapping[bytes, Page], end: bytes | None, incomplete: Sequence
     held: dict[bytes, dict[bytes, bytes]] = {}
     for node, page in pages.items():
         count = len(page.keys) if end is None else bisect_right(page.keys, end)
-        for key, mark in islice(zip(page.keys, page.states, strict=True), count):
-            held.setdefault(key, {})[node] = mark
+        for key, summary in islice(zip(page.keys, page.states, strict=True), count):
+            held.setdefault(key, {})[node] = summary
     keys = sorted(held)
     return Listed(keys, [held[key] for key in keys], incomplete)

@@ -122,7 +122,7 @@ class PrefixListing:
         """Drop the outdated exact keys whose tombstones `node` has removed in a compaction."""
         cutoffs = {partition: ballot for partition, ballot in page.cutoffs}
         rows = zip(page.keys, page.states, strict=True)
-        present = {key for key, mark in rows if summary_from(mark).ballot}
+        present = {key for key, summary in rows if summary_from(summary).ballot}
         for key in held.keys() - present:
             cutoff = cutoffs.get(partition_of(key, self._ring.partitions), b"")
             if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, key):
@@ -156,11 +156,11 @@ def _later(one: bytes, other: bytes) -> bytes:
     return max(one, other, key=_authority)
 
 
-def _authority(mark: bytes) -> tuple[bytes, int]:
+def _authority(summary: bytes) -> tuple[bytes, int]:
     # As in a get, a value has expired once any owner has observed that, or all have estimated it.
-    ballot, version, size = summary_from(mark)
+    ballot, version, size = summary_from(summary)
     return ballot, 1 if version else 0 if size == PROBABLY_EXPIRED else 2
 
 
-def _exists(mark: bytes) -> bool:
-    return summary_from(mark).version > 0
+def _exists(summary: bytes) -> bool:
+    return summary_from(summary).version > 0

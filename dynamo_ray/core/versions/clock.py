@@ -22,8 +22,8 @@ from dynamo_ray.core.values import value
 
 NODE_BYTES = 8
 INCARNATION_BYTES = 14
-LIFE_BYTES = 8
-WRITER_BYTES = NODE_BYTES + INCARNATION_BYTES + LIFE_BYTES
+KEY_EPOCH_BYTES = 8
+WRITER_BYTES = NODE_BYTES + INCARNATION_BYTES + KEY_EPOCH_BYTES
 
 
 class Dot(NamedTuple):
@@ -36,15 +36,15 @@ class Dot(NamedTuple):
         return f"{writer_text(self.writer)}:{self.counter}"
 
 
-def writer_id(node: bytes, incarnation: bytes, life: int) -> bytes:
-    return node + incarnation + life.to_bytes(LIFE_BYTES, "big")
+def writer_id(node: bytes, incarnation: bytes, key_epoch: int) -> bytes:
+    return node + incarnation + key_epoch.to_bytes(KEY_EPOCH_BYTES, "big")
 
 
 def writer_text(writer: bytes) -> str:
     node = writer[:NODE_BYTES].hex()
     incarnation = writer[NODE_BYTES : NODE_BYTES + INCARNATION_BYTES]
-    life = int.from_bytes(writer[-LIFE_BYTES:], "big")
-    return f"{node}#{incarnation[-3:].hex()}.{life}"
+    key_epoch = int.from_bytes(writer[-KEY_EPOCH_BYTES:], "big")
+    return f"{node}#{incarnation[-3:].hex()}.{key_epoch}"
 
 
 @value

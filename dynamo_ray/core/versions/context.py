@@ -43,24 +43,24 @@ class ContextKeys:
         """The (MAC key, token header) that the fast path needs to sign new context tokens."""
         return self._keys[0], self._head
 
-    def seal(self, key: bytes, clock: bytes) -> bytes:
+    def token(self, key: bytes, clock: bytes) -> bytes:
         return self.tokens((key,), (clock,))[0]
 
-    def seals(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
+    def macs(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
         """Return the signature (header and MAC) of each pair of key and encoded clock.
 
         A signature followed by its clock is a complete context token.
         """
         copy, head, pack = self._signer.copy, self._head, LENGTH.pack
-        seals: list[bytes] = []
+        macs: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):
             mac = copy()
             mac.update(pack(len(key)) + key + clock)
-            seals.append(head + mac.digest())
-        return seals
+            macs.append(head + mac.digest())
+        return macs
 
     def tokens(self, keys: Sequence[bytes], clocks: Sequence[bytes]) -> list[bytes]:
-        return list(map(add, self.seals(keys, clocks), clocks))
+        return list(map(add, self.macs(keys, clocks), clocks))
 
     def open(self, key: bytes, token: bytes) -> bytes | None:
         """Verify a context token for `key`. Return its encoded clock, or None if invalid."""

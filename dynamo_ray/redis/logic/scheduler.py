@@ -29,7 +29,7 @@ from dynamo_ray.core.client.exact import (
     may_retry,
     read_request,
 )
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Failure, Refused
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -229,7 +229,7 @@ class Scheduler:
     def _on_results(self, request: Batch[Row], reply: ExactDone) -> None:
         queue, limits, wall_ms = request.queue, self._limits, self._wall_ms
         results = zip(
-            request.rows, reply.ends, reply.versions, reply.values, reply.left_ms, strict=True
+            request.rows, reply.outcomes, reply.versions, reply.values, reply.left_ms, strict=True
         )
         failed = {request.rows[failure.index] for failure in reply.failures}
         for row, end, version, value, left_ms in results:
@@ -241,7 +241,7 @@ class Scheduler:
                 self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
             elif row.is_shortcut:
                 self._on_shortcut(row, end, version, value)
-            elif end == End.DONE:
+            elif end == Outcome.DONE:
                 self._finish(row)
             else:
                 self._retry(row, CONTENDED, row.jobs[0].tries < IMMEDIATE_RETRIES)
@@ -261,7 +261,7 @@ class Scheduler:
 
     def _on_shortcut(self, row: Row, end: int, version: int, value: Any) -> None:
         (job,) = row.jobs
-        if end == End.DONE:
+        if end == Outcome.DONE:
             job.replies = [int(value) if row.write.kind == Kind.ADD else 1]
         elif row.write.kind != Kind.ADD and not version:
             job.replies = [0]

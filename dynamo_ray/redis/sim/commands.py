@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Protocol
 
-from dynamo_ray.core.messages.exact import IF_PRESENT, End, Kind
+from dynamo_ray.core.messages.exact import IF_PRESENT, Kind, Outcome
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from dynamo_ray.sim.workloads.exact import ExactCall, ExactHistory
 
@@ -83,20 +83,20 @@ class RedisCommands:
 
     async def set(self, one: ExactCall) -> None:
         await self._reply(("SET", one.key, self._as_put(one), *self._lifetime(one)))
-        one.end = End.DONE
+        one.end = Outcome.DONE
 
     async def set_nx(self, one: ExactCall) -> None:
         one.condition = 0
         reply = await self._reply(("SET", one.key, self._as_put(one), "NX", *self._lifetime(one)))
-        one.end = End.REFUSED if reply is None else End.DONE
+        one.end = Outcome.REFUSED if reply is None else Outcome.DONE
 
     async def getset(self, one: ExactCall) -> None:
         _require(one, await self._reply(("SET", one.key, self._as_put(one), "GET")))
-        one.end = End.DONE
+        one.end = Outcome.DONE
 
     async def incr(self, one: ExactCall) -> None:
         total = await self._reply(("INCRBY", one.key, self._as_add(one)))
-        one.end, one.shown = End.DONE, b"%d" % total
+        one.end, one.shown = Outcome.DONE, b"%d" % total
 
     async def delete(self, one: ExactCall) -> None:
         one.kind = Kind.DELETE
@@ -112,7 +112,7 @@ class RedisCommands:
         queued = ("GET", one.key), ("INCRBY", one.key, self._as_add(one))
         old, total = await self._reply(("UNWATCH",), ("MULTI",), *queued, ("EXEC",))
         _require(one, old)
-        one.end, one.shown = End.DONE, b"%d" % total
+        one.end, one.shown = Outcome.DONE, b"%d" % total
 
     async def watch(self, one: ExactCall) -> None:
         """Replace the value in a transaction, if it is still the one that was read after WATCH."""
@@ -125,7 +125,7 @@ class RedisCommands:
         one.called = self._channel.now_us
         _require(one, read.shown)
         replies = await self._reply(("MULTI",), ("SET", one.key, self._as_put(one)), ("EXEC",))
-        one.end = NoResult.NOT_DONE if replies is None else End.DONE
+        one.end = NoResult.NOT_DONE if replies is None else Outcome.DONE
 
     async def script(self, one: ExactCall) -> None:
         expected = self._last_read.get(one.key)
@@ -134,7 +134,7 @@ class RedisCommands:
             ("EVAL", SWAP_SCRIPT, 1, one.key, expected or b"", self._as_put(one))
         )
         if old == expected:
-            one.end = End.DONE
+            one.end = Outcome.DONE
         else:
             self._as_read(one, old)
 
@@ -148,7 +148,7 @@ class RedisCommands:
     async def _if_present(self, one: ExactCall, command: Command) -> None:
         one.condition = IF_PRESENT
         if await self._reply(command):
-            one.end = End.DONE
+            one.end = Outcome.DONE
         else:
             self._as_read(one, None)
 
@@ -170,7 +170,7 @@ class RedisCommands:
 
     def _as_read(self, one: ExactCall, value: bytes | None) -> None:
         one.kind, one.value, one.condition, one.expected, one.ttl_ms = Kind.GET, None, None, None, 0
-        one.end, one.shown, one.version = End.DONE, value, 0 if value is None else None
+        one.end, one.shown, one.version = Outcome.DONE, value, 0 if value is None else None
         self._last_read[one.key] = value
 
     def _lifetime(self, one: ExactCall) -> Command:

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import product
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.core.messages.exact import READS, ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
@@ -32,7 +32,11 @@ _OUTCOMES: dict[int, str] = {
     **dict.fromkeys((Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE), INVALID),
     **dict.fromkeys((Code.TOO_MANY_SIBLINGS, Code.BAD_REQUEST, Code.TOO_LONG), INVALID),
 }
-_EXACT_OUTCOMES: dict[int, str] = {End.DONE: OK, End.REFUSED: CONFLICT, End.NO_NUMBER: INVALID}
+_EXACT_OUTCOMES: dict[int, str] = {
+    Outcome.DONE: OK,
+    Outcome.REFUSED: CONFLICT,
+    Outcome.NO_NUMBER: INVALID,
+}
 _EXACT: dict[int, str] = {kind: f"exact_{kind.name.lower()}" for kind in Kind}
 _EXACT |= {Kind.SET: "exact_put", Kind.EXPIRE: "exact_put", Kind.INSPECT: "exact_get"}
 # Export these counters as 0 from the start: Prometheus misses the first increment of a new series.
@@ -124,7 +128,7 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     if isinstance(reply, Refused):
         ends = [_outcome(op, reply.code) for op in ops]
     elif isinstance(reply, ExactDone):
-        ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.ends]
+        ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.outcomes]
     elif isinstance(reply, RangeDone):
         ends = [FAILED if reply.incomplete else OK]
     elif isinstance(reply, GetDone) and reply.degraded:

@@ -10,7 +10,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.repair import Copied
-from dynamo_ray.core.repair.rebuild import MarkComplete, MergeLocally, Out, Rebuild, RequestCopy
+from dynamo_ray.core.repair.rebuild import MergeLocally, Out, Rebuild, RecordComplete, RequestCopy
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
@@ -59,7 +59,7 @@ class RebuildDriver:
             elif isinstance(effect, MergeLocally):
                 self._server.submit_local((self, effect.partition), effect.message)
             else:
-                self._server.spawn(self._mark_complete(effect))
+                self._server.spawn(self._record_complete(effect))
 
     def _request(self, effect: RequestCopy, connection: Connection) -> None:
         node, request = effect.node, effect.message
@@ -79,8 +79,8 @@ class RebuildDriver:
         fields = (*to_fields(request), effect.epoch)
         connection.call(request.KIND, fields, on_reply, on_failure, self._timeout_s)
 
-    async def _mark_complete(self, effect: MarkComplete) -> None:
+    async def _record_complete(self, effect: RecordComplete) -> None:
         try:
             await self._server.clear_doubt(effect.partitions)
         finally:
-            self._machine.on_marked()
+            self._machine.on_recorded()

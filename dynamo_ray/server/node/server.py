@@ -40,6 +40,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compare,
     CompareSubtrees,
     Confirm,
@@ -49,14 +50,13 @@ from dynamo_ray.core.messages.repair import (
     Offer,
     Reap,
     Scan,
-    Seal,
 )
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.census import Census, scan_states
 from dynamo_ray.core.node.node import EXACT_REQUESTS, Fsync, Node, Out, SendReply
-from dynamo_ray.core.repair.handover import Publish
-from dynamo_ray.core.repair.receive import Grant
+from dynamo_ray.core.repair.transfer_source import Publish
+from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
@@ -88,7 +88,7 @@ RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
-_UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
+_UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, CommitTransfer.KIND)
 _EXACT = tuple(request.KIND for request in EXACT_REQUESTS)
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
 _NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
@@ -430,7 +430,7 @@ class NodeServer(Member):
         def still_valid() -> list[Grant]:
             nonlocal grants
             grants, self._grants = self._grants, []
-            return [one for one in grants if self.node.receiver.is_current(one)]
+            return [one for one in grants if self.node.target.is_current(one)]
 
         def save(standing: list[Grant]) -> bool:
             return bool(standing) and self.storage.grant(standing)
@@ -525,7 +525,7 @@ class NodeServer(Member):
             "strays": self.node.strays,
             "weight": self.record.weight if self.record else 0,
             "zone": self.record.zone if self.record else "",
-            "handover": self.node.handover.status(self._name),
+            "handover": self.node.source.status(self._name),
             "hints": {self._name(o): replica.hints.count_for(o) for o in replica.hints.owners()},
             "repair": self.node.repair_status(),
             "log_bytes": self.storage.log_bytes,
@@ -550,9 +550,9 @@ class NodeServer(Member):
         }
 
     def _state(self) -> str:
-        if self.me in self.view.ends:
+        if self.me in self.view.removals:
             return "removed"
-        return "up" if self.node.replica.lives.begun else "read-only"
+        return "up" if self.node.replica.dots.begun else "read-only"
 
     async def close(self) -> None:
         """Finish the requests in progress, and close the log. Safe to call more than once."""

@@ -20,7 +20,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.messages import Persist
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair.receive import Grant
+from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import new_map

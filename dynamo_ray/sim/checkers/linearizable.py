@@ -27,7 +27,7 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
-from dynamo_ray.core.messages.exact import IF_PRESENT, End, Kind
+from dynamo_ray.core.messages.exact import IF_PRESENT, Kind, Outcome
 from dynamo_ray.core.values import value
 
 STEPS_MAX = 1_000_000
@@ -52,7 +52,7 @@ class NoResult(Enum):
 
 
 SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD, Kind.EXPIRE, Kind.RENEW}
-CHANGING = (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
+CHANGING = (Outcome.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 
 @value
@@ -75,7 +75,7 @@ class Operation:
     value: bytes | None = None
     condition: int | None = None
     ttl: float = 0
-    end: End | NoResult = NoResult.UNKNOWN
+    end: Outcome | NoResult = NoResult.UNKNOWN
     version: int | None = None
     shown: bytes | None = None
     expected: bytes | None = None
@@ -176,16 +176,16 @@ def _changed(
 
 
 def _after(state: _State, operation: Operation) -> _State | None:
-    if operation.end is End.DONE and operation.kind is Kind.GET:
+    if operation.end is Outcome.DONE and operation.kind is Kind.GET:
         return _after_read(state, operation)
-    if operation.end is End.REFUSED:
+    if operation.end is Outcome.REFUSED:
         seen = _after_read(state, operation)
         if seen is not None and seen.value is None and operation.kind is Kind.RENEW:
             return seen
         if seen is None or operation.condition is None:
             return None
         return _without_version(seen, operation.condition)
-    if operation.end is End.NO_NUMBER:
+    if operation.end is Outcome.NO_NUMBER:
         return _after_read(state, operation) if _add_can_fail(state.value, operation) else None
     return _after_write(state, operation)
 
@@ -399,7 +399,7 @@ class _Search:
 def _is_definite(operation: Operation) -> bool:
     if isinstance(operation.end, NoResult):
         return False
-    is_read = operation.kind is Kind.GET and operation.end is End.DONE
+    is_read = operation.kind is Kind.GET and operation.end is Outcome.DONE
     return not is_read or operation.version is not None or operation.shown is not None
 
 
@@ -569,15 +569,17 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
     Returns None if the operation's reply does not reveal that content. If `may_vanish` is True and
     the value's TTL is unknown, the returned put allows the value to expire at any time.
     """
-    is_put = operation.kind is Kind.PUT and operation.end is End.DONE
-    is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE
+    is_put = operation.kind is Kind.PUT and operation.end is Outcome.DONE
+    is_deletion = operation.kind is Kind.DELETE and operation.end is Outcome.DONE
     if is_put:
         return replace(operation, condition=None)
     if is_deletion or operation.version == 0:
-        return replace(operation, kind=Kind.DELETE, end=End.DONE, condition=None, shown=None)
+        return replace(operation, kind=Kind.DELETE, end=Outcome.DONE, condition=None, shown=None)
     if operation.shown is None:
         return None
-    write = replace(operation, kind=Kind.PUT, end=End.DONE, value=operation.shown, condition=None)
+    write = replace(
+        operation, kind=Kind.PUT, end=Outcome.DONE, value=operation.shown, condition=None
+    )
     # It is unknown when the TTL began, so the value may expire immediately.
     return replace(write, shown=None, ttl=1e-9 if may_vanish else 0)
 
@@ -593,7 +595,7 @@ def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
     values |= {
         _sum(one.shown, replace(one, value=b"%d" % -int(one.value or 0)))
         for one in answers
-        if one.kind is Kind.ADD and one.end is End.DONE
+        if one.kind is Kind.ADD and one.end is Outcome.DONE
     }
     helpers = [Operation("", Kind.PUT, -inf, value=one) for one in values if one is not None]
     helpers.append(Operation("", Kind.DELETE, -inf))
@@ -607,7 +609,7 @@ def _until(operation: Operation) -> float:
 def _without_reply(operation: Operation) -> Operation:
     if isinstance(operation.end, NoResult):
         return operation
-    if operation.end is not End.DONE:
+    if operation.end is not Outcome.DONE:
         return replace(operation, end=NoResult.NOT_DONE)
     end = NoResult.UNKNOWN if operation.answered is None else NoResult.IN_TIME
     return replace(operation, end=end, version=None, shown=None)

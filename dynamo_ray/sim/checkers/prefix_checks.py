@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.exact import OPERATIONS, End, Kind
+from dynamo_ray.core.messages.exact import OPERATIONS, Kind, Outcome
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.sim.checkers.history import OK, History, Read, Write, decode
 from dynamo_ray.sim.checkers.linearizable import NoResult
@@ -165,7 +165,11 @@ def _wrong_exact(
 
 
 def _may_be_done(one: ExactCall, page: PageRequest) -> bool:
-    return one.called <= page.ended and one.end in (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
+    return one.called <= page.ended and one.end in (
+        Outcome.DONE,
+        NoResult.UNKNOWN,
+        NoResult.IN_TIME,
+    )
 
 
 def _is_last(one: ExactCall, others: Iterable[ExactCall], page: PageRequest) -> bool:

@@ -188,7 +188,7 @@ class Witness:
 
     def record_leased_mints(self, changes: FastChanges) -> None:
         """Record the mints among the changes that a lease made for the current chunk of input."""
-        host, prefix = self._host, self._host.replica.lives.prefix
+        host, prefix = self._host, self._host.replica.dots.prefix
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
@@ -260,7 +260,7 @@ class Witness:
                 self._as_stand_in[row.key] = row.state
         history.on_logged(host.name, host.now_us, row.key, row.state, not host.is_zombie)
         is_ours = row.partition in host.replica.owned or row.partition in self.ever_owned
-        if not is_ours and not row.hints and not host.node.receiver.must_keep(row.partition):
+        if not is_ours and not row.hints and not host.node.target.must_keep(row.partition):
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.violation("hints", text)
 
@@ -270,8 +270,8 @@ class Witness:
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         owners = [one for one in nodes if one is not host and one.id in ids]
         # The owner may have been replaced between its acknowledgement and this log record.
-        receiver = self.delivered_to.pop(row.key, "")
-        owners += [one for one in nodes if one.name == receiver and one.is_zombie]
+        target = self.delivered_to.pop(row.key, "")
+        owners += [one for one in nodes if one.name == target and one.is_zombie]
         for owner in owners:
             kept = owner.witness.synced.get(row.key)
             if held is None or kept == held:
@@ -372,7 +372,7 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
     """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
-    return None if partition in peer.replica.handed_over else _held(peer, partition, key)
+    return None if partition in peer.replica.transferred_to else _held(peer, partition, key)
 
 
 def has_seen(state: bytes, other: bytes) -> bool:

@@ -35,7 +35,7 @@ class Operator:
         coordinators = [host.server for host in self._cluster.coordinators if host.is_serving]
         servers = [*(node.last for node in up), *filter(None, coordinators)]
         rings = {server.ring.epoch for server in servers}
-        quiet = all(node.node.handover.is_idle for node in up)
+        quiet = all(node.node.source.is_idle for node in up)
         is_settled = bool(up) and len(rings) == 1 and quiet and not rebalance_moves(up[0].placement)
         return is_settled and not self._leaving
 
@@ -46,7 +46,7 @@ class Operator:
             return False
         placement = self._rng.choice(up).placement
         if instead_of is not None:
-            placement = placement.learn(View(ends={instead_of.id: node.id}))
+            placement = placement.learn(View(removals={instead_of.id: node.id}))
         cluster = self._cluster
         cluster.nodes.append(node)
         cluster.members[node.name] = node
@@ -102,7 +102,7 @@ class Operator:
                 self._leaving.remove(node)
             elif node.is_drained and others:
                 self._leaving.remove(node)
-                view = node.placement.learn(View(ends={node.id: b""})).view
+                view = node.placement.learn(View(removals={node.id: b""})).view
                 others[0].learn(view)  # `node remove` sends it through Ray, not by gossip
                 node.learn(view)
             else:

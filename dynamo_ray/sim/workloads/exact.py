@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.errors import (
     BatchError,
     ConditionFailedError,
@@ -41,7 +41,7 @@ class ExactCall:
     ttl_ms: int = 0
     called: int = 0
     answered: int | None = None
-    end: End | NoResult = NoResult.UNKNOWN
+    end: Outcome | NoResult = NoResult.UNKNOWN
     version: int | None = None
     shown: bytes | None = None
     expected: bytes | None = None
@@ -51,7 +51,7 @@ class ExactCall:
 
     @property
     def is_done(self) -> bool:
-        return self.end is End.DONE
+        return self.end is Outcome.DONE
 
     def operation(self) -> Operation:
         return Operation(
@@ -123,7 +123,7 @@ class ExactHistory:
     def counts(self) -> ExactCounts:
         """Statistics of the operations on exact keys. They are complete only once the run ends."""
         calls = [one for requests in self.of.values() for one in requests]
-        done = [one for one in calls if isinstance(one.end, End)]
+        done = [one for one in calls if isinstance(one.end, Outcome)]
         by_redis = sum(one.is_redis for one in done)
         return ExactCounts(len(calls), len(done), self.undecided, len(self.lost), by_redis)
 
@@ -170,14 +170,14 @@ class ExactWorker(Worker):
         one.answered = self.now_us
         if isinstance(result, ConditionFailedError | NotANumberError):
             is_refused = isinstance(result, ConditionFailedError)
-            one.end = End.REFUSED if is_refused else End.NO_NUMBER
+            one.end = Outcome.REFUSED if is_refused else Outcome.NO_NUMBER
             one.version, one.shown = result.version, result.value
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
             one.end = NoResult.UNKNOWN
         elif isinstance(result, DynamoError):
             one.end = NoResult.NOT_DONE
         else:
-            one.end, one.version, one.shown = End.DONE, result.version, result.value
+            one.end, one.version, one.shown = Outcome.DONE, result.version, result.value
 
 
 class ExactWorkload:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from traceback import format_exception
 
 from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, End, Kind
+from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, Kind, Outcome
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
@@ -86,7 +86,7 @@ class WaitingWorkload(ExactWorkload):
                     self._problems.append(f"{wait} has no time-out, but raised {error!r}")
                 await asyncio.sleep(0.1)
                 continue
-            one.answered, one.end = worker.now_us, End.DONE
+            one.answered, one.end = worker.now_us, Outcome.DONE
             one.version, one.shown = found.version, found.value
             worker.exact.of.setdefault(key, []).append(one)
             if not wait.has_missed(found.version):

@@ -13,7 +13,7 @@ import cli.repair.backup
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from tests.cli.conftest import Command, Ran, soon
-from tests.server.node.test_exact_lifetimes import set_punctual
+from tests.server.node.test_exact_lifetimes import set_without_margin
 from tests.support.loopback import Threaded
 
 
@@ -164,7 +164,7 @@ def test_lifetime_over_100_years_is_dumped_and_loaded_as_100_years(
     dr: Command, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:
     file = str(tmp_path / name)
-    fragile.run(set_punctual(fragile.cluster, b"long", 2**63 - 1000))
+    fragile.run(set_without_margin(fragile.cluster, b"long", 2**63 - 1000))
     assert dr("dump", file, "--exact").code == 0
     assert dr("load", file, "--exact").code == 0
     left_s = dr("get", "long", "--exact", "--json").json["left_s"]

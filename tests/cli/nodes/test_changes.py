@@ -269,17 +269,17 @@ def test_ring_transfers_exits_0_when_nothing_moves(dr: Command, carts: Threaded)
 def test_ring_transfers_exits_9_while_replicas_are_moving(dr: Command, fragile: Threaded) -> None:
     """A transfer to a down node stays pending, so `ring transfers` exits with 9."""
     cluster = fragile.cluster
-    giver, away = cluster.nodes["n1"], cluster.nodes["n5"].me
+    source, away = cluster.nodes["n1"], cluster.nodes["n5"].me
     fragile.run(cluster.kill_node("n5"))
 
     async def transfer_request() -> None:
-        ring, slots = giver.ring, range(len(giver.ring.slots))
+        ring, slots = source.ring, range(len(source.ring.slots))
         slot = next(
             slot
             for slot in slots
-            if ring.slots[slot] == giver.me and away not in ring.owners(slot // ring.copies)
+            if ring.slots[slot] == source.me and away not in ring.owners(slot // ring.copies)
         )
-        giver.learn(giver.placement.with_transfer_requests([(slot, away)], os.urandom(8)))
+        source.learn(source.placement.with_transfer_requests([(slot, away)], os.urandom(8)))
 
     fragile.run(transfer_request())
     shown = dr("ring", "transfers", "--json")

@@ -14,7 +14,7 @@ import pytest
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
-from dynamo_ray.core.exact.ballots import Register, initial_lines
+from dynamo_ray.core.exact.ballots import Register, initial_acceptor_ids
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
@@ -231,7 +231,7 @@ def voter(cluster: Path) -> Path:
     store = Store.open(disk, opening)
     store.recover()
     store.new_incarnation(1, bytes(8))
-    memory = PartitionMeta(initial_lines(2), b"held").to_bytes()
+    memory = PartitionMeta(initial_acceptor_ids(2), b"held").to_bytes()
     store.append([Record(partition, META_KEY, memory, b"") for partition in range(PARTITIONS)])
     for n in range(10):
         key, vote = b"key %d" % n, Register(b"a ballot", b"a ballot", b"a vote %d" % n)

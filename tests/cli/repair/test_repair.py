@@ -14,7 +14,7 @@ def lose(cluster: Threaded, name: str) -> int:
         for partition, of in enumerate(replica.maps):
             keys = list(of)
             of.clear()
-            replica.forest.mark([partition] * len(keys), keys)
+            replica.forest.on_changed([partition] * len(keys), keys)
             gone += len(keys)
         return gone
 

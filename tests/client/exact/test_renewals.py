@@ -13,7 +13,7 @@ from dynamo_ray.core.exact.content import Content, ExactOperation, apply
 from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.exact import ClientExact, End, Kind, Operate
+from dynamo_ray.core.messages.exact import ClientExact, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -72,9 +72,9 @@ def test_renew_many_reports_each_key(tmp_path: Path) -> None:
 
 def test_renewal_is_applied_once_and_makes_a_punctual_lifetime_a_lease() -> None:
     renewal = ExactOperation(Kind.RENEW, None, None, 500, ID)
-    content, result = apply(Content(b"v", 3, 100, is_punctual=True), renewal)
-    assert content[:4] == (b"v", 4, 500, ID) and not content.is_punctual
-    assert result[:2] == (End.DONE, 4)
+    content, result = apply(Content(b"v", 3, 100, has_no_margin=True), renewal)
+    assert content[:4] == (b"v", 4, 500, ID) and not content.has_no_margin
+    assert result[:2] == (Outcome.DONE, 4)
     assert apply(content, renewal) == (content, result)
 
 

@@ -410,7 +410,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
                 read = from_fields(kind, fields)
                 assert (call, kind, list(read.failures)) == (9, reply.KIND, [])
                 wanted = (
-                    read.contexts[0] if is_put else (read.states[0], read.seals[0], read.degraded)
+                    read.contexts[0] if is_put else (read.states[0], read.macs[0], read.degraded)
                 )
                 assert future.result() == wanted
             else:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dynamo_ray.core.client.attempts import ROUNDS, Answered, Attempt, Attempts
 from dynamo_ray.core.client.replies import merge_replies
 from dynamo_ray.core.messages.encoding import TOO_OLD
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -343,8 +343,8 @@ def test_degraded_mark_of_key_comes_from_the_answer_with_its_value(
     for rows, is_degraded in ((2, again), (1, of_one if len(of_one) == 1 else bool(of_one))):
         attempts = Attempts(ClientGet([b"k", b"l"], RequestOptions(0, strict)), ["c1", "c2"])
         attempts.start()
-        states, seals = ([None, b"L"], [b"", b"2"]) if rows == 1 else ([None] * 2, [b""] * 2)
-        attempts.on_reply(GetDone(states, seals, True, tuple(missing[:rows])))
+        states, macs = ([None, b"L"], [b"", b"2"]) if rows == 1 else ([None] * 2, [b""] * 2)
+        attempts.on_reply(GetDone(states, macs, True, tuple(missing[:rows])))
         out = attempts.on_reply(GetDone([b"K", b"L"][:rows], [b"1", b"2"][:rows], again))
         assert out == [Answered(GetDone([b"K", b"L"], [b"1", b"2"], is_degraded))]
 
@@ -468,8 +468,8 @@ def _judge(reply: Any, keys: list[bytes], stored: set[bytes], perhaps: set[bytes
 
 EXACT = ClientExact([b"k"], [Kind.PUT], [b"v"], [0], [0], [b"i" * 16])
 AGAIN = replace(EXACT, again=True)
-WRITTEN = ExactDone([End.DONE], [5], [None], [0])
-NOT_MET = ExactDone([End.REFUSED], [4], [b"there"], [0])
+WRITTEN = ExactDone([Outcome.DONE], [5], [None], [0])
+NOT_MET = ExactDone([Outcome.REFUSED], [4], [b"there"], [0])
 
 
 def test_maybe_applied_exact_write_is_retried_with_again_flag() -> None:

@@ -210,7 +210,7 @@ class Driver:
 
     def mint(self, key: bytes, put_id: bytes, call: ToNode) -> bytes:
         self.dots += 1
-        made = version(dot(chr(call.node[0]), 1, life=self.dots), key + b"|")
+        made = version(dot(chr(call.node[0]), 1, key_epoch=self.dots), key + b"|")
         self.minted[put_id].add(made.dot)
         self.hold(put_id, call)
         return state(made._replace(put_id=put_id))

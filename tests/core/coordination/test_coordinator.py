@@ -79,7 +79,7 @@ def test_put_is_answered_once_a_quorum_has_stored_it() -> None:
     second, third = reply(at, mint, MINTED)
     assert [second.node, third.node] == list(OWNERS[1:])
     (done,) = to_client(reply(at, third, Merged()))
-    assert done == PutDone([KEYS.seal(b"k", clock_of(HELD))])
+    assert done == PutDone([KEYS.token(b"k", clock_of(HELD))])
     assert at.in_flight == 1
     assert reply(at, second, Merged()) == []
     assert at.in_flight == 0
@@ -423,9 +423,9 @@ def test_get_counts_the_present_owner_in_place_of_the_previous_owner() -> None:
     assert isinstance(found, GetDone) and not found.failures
 
 
-def without(node: bytes, heir: bytes) -> Ring:
-    """Return the test ring with `node` replaced by `heir`."""
-    slots = tuple(heir if owner == node else owner for owner in ROUTING.ring.slots)
+def without(node: bytes, replacement: bytes) -> Ring:
+    """Return the test ring with `node` replaced by `replacement`."""
+    slots = tuple(replacement if owner == node else owner for owner in ROUTING.ring.slots)
     members = tuple(member for member in ROUTING.ring.members if member.node != node)
     return replace(ROUTING.ring, slots=slots, members=members)
 
@@ -442,14 +442,14 @@ def test_copy_at_a_replaced_owner_is_sent_to_its_replacement() -> None:
 
 
 def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
-    for held, heirs in ((Fetched([HELD], True), 1), (Refused(Code.NOT_READY), 0)):
+    for held, replacements in ((Fetched([HELD], True), 1), (Refused(Code.NOT_READY), 0)):
         at = coordinator()
         first, *_ = ask(at, replace(GET, options=STRICT))
         ring = without(OWNERS[0], SPARES[0])
         assert at.on_ring(ring, 0.1, WALL) == []
         out = reply(at, first, held)
-        assert len(out) == heirs and to_client(out) == []
-        if heirs:
+        assert len(out) == replacements and to_client(out) == []
+        if replacements:
             assert out == [ExchangeViews(OWNERS[0])]
             (again,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
             assert again.node == SPARES[0]
@@ -501,7 +501,7 @@ def test_batch_put_is_split_if_its_keys_get_different_owners() -> None:
     k_copy, _ = reply(at, next_of_k, MINTED)
     assert k_copy.node == SPARES[0]
     (done,) = to_client(reply(at, k_copy, Merged()))
-    assert done == PutDone([KEYS.seal(key, clock_of(HELD)) for key in (TWIN, b"k")])
+    assert done == PutDone([KEYS.token(key, clock_of(HELD)) for key in (TWIN, b"k")])
 
 
 def test_batch_put_is_split_if_retried_after_a_ring_change() -> None:

@@ -12,7 +12,7 @@ from dynamo_ray.core.coordination.exact_requests import PAUSE_S, ExactRequests
 from dynamo_ray.core.membership.ring import claim, partition_of
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.epochs import ExchangeViews
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, Operate
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from tests.core.coordination.test_coordinator import never_heard
 from tests.core.coordination.test_requests import MEMBERS, ROUTING, keys_of_different_routes
@@ -22,8 +22,8 @@ PARTITION = partition_of(KEY, 16)
 A, B, C = ROUTING.ring.owners(PARTITION)
 EPOCH = ROUTING.ring.epoch_of(PARTITION)
 WALL = 1_000
-DONE = ExactDone([End.DONE], [5], [None], [0], 7)
-REFUSED = ExactDone([End.REFUSED], [4], [b"there"], [0], 7)
+DONE = ExactDone([Outcome.DONE], [5], [None], [0], 7)
+REFUSED = ExactDone([Outcome.REFUSED], [4], [b"there"], [0], 7)
 CLOSED = Refused(Code.NOT_READY, "the partition is about to change hands")
 ELSEWHERE = Refused(Code.OTHER_EPOCH, "")
 
@@ -67,7 +67,7 @@ def to_node(node: bytes, call: int, again: bool, at: float = 0.1, message: Any =
 
 
 def to_client(**columns: Any) -> list[ToClient]:
-    given: dict[str, Any] = {"ends": [0], "versions": [0], "values": [None], "left_ms": [0]}
+    given: dict[str, Any] = {"outcomes": [0], "versions": [0], "values": [None], "left_ms": [0]}
     return [ToClient("client", ExactDone(**{**given, "clock": 0, "failures": (), **columns}))]
 
 
@@ -81,7 +81,7 @@ def test_exact_write_is_answered_by_its_first_owner() -> None:
 
 def test_refused_condition_is_final_if_request_was_sent_once() -> None:
     at = Coordinating()
-    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(1, REFUSED) == expected
 
 
@@ -119,7 +119,7 @@ def test_success_is_final_even_if_reported_by_a_suspected_owner() -> None:
 def test_recorded_refusal_is_final() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
-    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(2, REFUSED) == expected
 
 
@@ -128,7 +128,7 @@ def test_unrecorded_refusal_is_final_once_no_other_attempt_is_open() -> None:
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(2, CLOSED) == [to_node(C, 3, again=True)]
     at.reply(3, CLOSED)  # only the attempt at A is still open
-    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(1, REFUSED) == expected
 
 
@@ -238,9 +238,9 @@ def test_exact_batch_is_split_by_owner_and_answered_together() -> None:
     assert [call.message.keys for call in at.begun] == [[x, x], [y]]
     assert first.message.ids == [bytes([0]) * 16, bytes([2]) * 16]
     assert at.reply(second.call, ExactDone([0], [2], [None], [0], 9)) == []
-    end = ExactDone([End.DONE, End.REFUSED], [1, 3], [None, b"x"], [0, 50], 8)
+    end = ExactDone([Outcome.DONE, Outcome.REFUSED], [1, 3], [None, b"x"], [0, 50], 8)
     (answer,) = at.reply(first.call, end)
-    both = ExactDone([0, 0, End.REFUSED], [1, 2, 3], [None, None, b"x"], [0, 0, 50], 9)
+    both = ExactDone([0, 0, Outcome.REFUSED], [1, 2, 3], [None, None, b"x"], [0, 0, 50], 9)
     assert answer == ToClient("client", both)
 
 
@@ -250,7 +250,7 @@ def test_only_unfinished_keys_of_an_exact_batch_are_retried() -> None:
     (asked,) = at.reply(1, reply)
     assert (asked.message.ids, asked.message.again) == ([bytes([1]) * 16], True)
     assert at.reply(2, DONE) == to_client(
-        ends=[0, 0], versions=[4, 5], values=[None] * 2, left_ms=[0, 0], clock=7
+        outcomes=[0, 0], versions=[4, 5], values=[None] * 2, left_ms=[0, 0], clock=7
     )
 
 
@@ -300,5 +300,5 @@ def test_values_of_refused_keys_are_omitted_from_too_long_answers() -> None:
     held = [b"there", b"there"]
     for most, values in ((10, held), (9, [None, None])):
         at = Coordinating(replace(put_of(KEY, KEY), values=[b"v", b"v"]), batch_bytes=most)
-        (answer,) = at.reply(1, ExactDone([End.REFUSED] * 2, [4, 4], held, [0, 0]))
+        (answer,) = at.reply(1, ExactDone([Outcome.REFUSED] * 2, [4, 4], held, [0, 0]))
         assert (answer.message.versions, answer.message.values) == ([4, 4], values)

@@ -13,7 +13,7 @@ from dynamo_ray.core.coordination import concurrency_limit
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.messages.exact import End, ExactDone, Kind
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code
 from tests.core.coordination.test_exact_requests import put_of
 from tests.core.coordination.test_requests import ROUTING, keys_of_different_routes
@@ -44,7 +44,7 @@ def ask(
 def done(at: ExactRequests, call: ToNode, now: float = 0.0) -> list[Any]:
     """Answer an owner's call successfully and return the coordinator's effects."""
     count = len(call.message.keys)
-    ends = [End.DONE] * count, [7] * count, [None] * count, [0] * count
+    ends = [Outcome.DONE] * count, [7] * count, [None] * count, [0] * count
     return at.on_reply(call.call, ExactDone(*ends), now, WALL)
 
 
@@ -126,7 +126,7 @@ def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
     at, get = coordinator(), put_of(KEYS[0], kind=Kind.GET)
     with patch.object(concurrency_limit, "TARGET_QUEUED", 1):
         first, second = (at.on_request("a", get, 1.0, 0.0, WALL, "a") for _ in range(2))
-        long = ExactDone([End.DONE], [7], [b"v" * 100_000], [0])
+        long = ExactDone([Outcome.DONE], [7], [b"v" * 100_000], [0])
         at.on_reply(first[0].call, long, 0.0, WALL)
         at.on_request("a", get, 1.0, 0.0, WALL, "a")
     assert second and at._limit.in_progress > 100_000

@@ -10,7 +10,7 @@ import pytest
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.owner_calls import ToNode
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, Kind, Operate
-from dynamo_ray.core.messages.read_replies import encode_reading
+from dynamo_ray.core.messages.read_replies import encode_read_reply
 from tests.core.coordination.test_exact_requests import (
     CLOSED,
     EPOCH,
@@ -33,7 +33,7 @@ TO_PROPOSER = [to_node(A, 4, again=False, message=GET)]
 
 
 def fetched(stamp: bytes = b"ballot", ttl_ms: int = 0, age_ms: int = 0) -> FetchedExact:
-    return FetchedExact([encode_reading(stamp, b"value", 5, ttl_ms)], [age_ms])
+    return FetchedExact([encode_read_reply(stamp, b"value", 5, ttl_ms)], [age_ms])
 
 
 def begin(message: Any = GET, suspected: tuple[bytes, ...] = ()) -> tuple[ExactRequests, list[Any]]:

@@ -95,7 +95,7 @@ def test_reply_combines_all_groups_after_the_last_has_ended() -> None:
 def test_a_bad_key_a_big_value_and_a_forged_context_fail_alone() -> None:
     keys = [b"", b"far too long", b"big", b"forged", b"good"]
     values = [b"v", b"v", bytes(11), b"v", None]
-    other = KEYS.seal(b"other", seen(dot("a", 1)))
+    other = KEYS.token(b"other", seen(dot("a", 1)))
     message = put_of(keys=keys, values=values, contexts=[None, None, None, other, None])
     request = PutRequest(message, ROUTING)
     assert [group.rows for group in request.groups] == [[4]]
@@ -121,7 +121,7 @@ def test_request_with_only_refused_keys_is_answered_at_once() -> None:
 def test_context_tokens_are_opened_before_they_reach_nodes() -> None:
     """Nodes receive None unchanged, empty bytes as CONCURRENT, and a token as its clock."""
     clock = seen(dot("a", 1))
-    token = KEYS.seal(b"k", clock)
+    token = KEYS.token(b"k", clock)
     message = put_of(keys=[b"k"] * 3, contexts=[None, b"", token])
     assert mint_of(PutRequest(message, ROUTING)).contexts == [None, CONCURRENT, clock]
 
@@ -151,12 +151,12 @@ def test_context_token_is_the_seal_followed_by_the_states_clock() -> None:
     held = state(version(dot("a", 1), b"v"))
     done = reply_of(held)
     assert done.states == [held]
-    assert KEYS.open(b"k", done.seals[0] + clock_of(held)) == clock_of(held)
+    assert KEYS.open(b"k", done.macs[0] + clock_of(held)) == clock_of(held)
 
 
 def test_missing_key_has_a_context_too() -> None:
     done = reply_of(None)
-    assert KEYS.open(b"k", done.seals[0] + EMPTY_CLOCK) == EMPTY_CLOCK
+    assert KEYS.open(b"k", done.macs[0] + EMPTY_CLOCK) == EMPTY_CLOCK
 
 
 def test_an_expired_value_does_not_leave_the_coordinator() -> None:
@@ -164,7 +164,7 @@ def test_an_expired_value_does_not_leave_the_coordinator() -> None:
     assert reply_of(state(expiring), NOW - 1).states == [state(expiring)]
     done = reply_of(state(expiring), NOW)
     assert done.states == [state(purged(expiring))]
-    assert KEYS.open(b"k", done.seals[0] + clock_of(state(expiring))) is not None
+    assert KEYS.open(b"k", done.macs[0] + clock_of(state(expiring))) is not None
 
 
 def test_only_keys_with_too_few_answers_are_marked_degraded() -> None:

@@ -170,12 +170,12 @@ def test_waiting_put_goes_to_the_owner_at_the_time_it_begins() -> None:
     first, _ = ask(at, "long", LONG)
     partition = partition_of(KEYS[2], 16)
     owner, *others = ROUTING.ring.owners(partition)
-    heir = ROUTING.ring.preference(partition)[3]
-    ring = ring_with(heir, *others, of=partition)
+    replacement = ROUTING.ring.preference(partition)[3]
+    ring = ring_with(replacement, *others, of=partition)
     at.on_ring(ring, 0.0, WALL)
     (following,) = minted(at, first)
-    assert following.message.keys == [KEYS[2]] and owner != heir
-    assert (following.node, following.epoch) == (heir, ring.epoch_of(partition))
+    assert following.message.keys == [KEYS[2]] and owner != replacement
+    assert (following.node, following.epoch) == (replacement, ring.epoch_of(partition))
 
 
 def test_heavy_request_is_not_starved_by_many_light_ones() -> None:

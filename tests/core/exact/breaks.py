@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.content import NO_ID
-from dynamo_ray.core.exact.metadata import Floor, PartitionMeta
+from dynamo_ray.core.exact.metadata import PartitionMeta, Watermark
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
 from dynamo_ray.core.exact.registers import Registers
@@ -43,12 +43,12 @@ def around(patch: Any, where: Any, name: str, how: Callable[..., Any]) -> None:
 
 @breaks("an acceptor accepts nothing below what it promised")
 def _(patch: Any) -> None:
-    def vote(before: Any, self: Any, place: Any, memory: Any, asked: Any, *rest: Any) -> Any:
+    def vote(before: Any, self: Any, place: Any, meta: Any, asked: Any, *rest: Any) -> Any:
         if asked[1] is not None:
             around_register = self.register(*place)
             self.register = lambda *_: around_register._replace(promised=NO_BALLOT)
         try:
-            return before(self, place, memory, asked, *rest)
+            return before(self, place, meta, asked, *rest)
         finally:
             self.__dict__.pop("register", None)
 
@@ -57,12 +57,12 @@ def _(patch: Any) -> None:
 
 @breaks("no ballot is promised twice")
 def _(patch: Any) -> None:
-    def vote(before: Any, self: Any, place: Any, memory: Any, asked: Any, *rest: Any) -> Any:
+    def vote(before: Any, self: Any, place: Any, meta: Any, asked: Any, *rest: Any) -> Any:
         register = self.register(*place)
         if asked[1] is None and asked[0] == register.promised:
             self.register = lambda *_: register._replace(promised=NO_BALLOT)
         try:
-            return before(self, place, memory, asked, *rest)
+            return before(self, place, meta, asked, *rest)
         finally:
             self.__dict__.pop("register", None)
 
@@ -89,17 +89,19 @@ def _(patch: Any) -> None:
 
 @breaks("owners that lack votes themselves prove nothing")
 def _(patch: Any) -> None:
-    def on_inherit(before: Any, self: Any, to: Any, message: Any) -> Any:
+    def on_recover_registers(before: Any, self: Any, to: Any, message: Any) -> Any:
         with patch.context() as within:
             within.setattr(Acceptor, "votes_for", lambda self, partition: True)
             return before(self, to, message)
 
-    around(patch, VoteRecovery, "on_inherit", on_inherit)
+    around(patch, VoteRecovery, "on_recover_registers", on_recover_registers)
 
 
 @breaks("an heir begins a new line")
 def _(patch: Any) -> None:
-    patch.setattr(acceptor_recovery, "with_new_line", lambda lines, copy, id_: lines)
+    patch.setattr(
+        acceptor_recovery, "with_new_acceptor_id", lambda acceptor_ids, copy, id_: acceptor_ids
+    )
 
 
 @breaks("no two heirs begin the same line")
@@ -107,7 +109,7 @@ def _(patch: Any) -> None:
     around(
         patch,
         acceptor_recovery,
-        "with_new_line",
+        "with_new_acceptor_id",
         lambda before, *given: before(*given[:2], bytes(8)),
     )
 
@@ -115,11 +117,11 @@ def _(patch: Any) -> None:
 @breaks("votes count only among those who know the same lines")
 def _(patch: Any) -> None:
     def on_vote(before: Any, self: Any, to: Any, message: Any, now_ms: int) -> Any:
-        lines = [self.memory(partition).lines for partition in message.partitions]
-        return before(self, to, replace(message, lines=lines), now_ms)
+        acceptor_ids = [self.meta(partition).acceptor_ids for partition in message.partitions]
+        return before(self, to, replace(message, acceptor_ids=acceptor_ids), now_ms)
 
     around(patch, Acceptor, "on_vote", on_vote)
-    patch.setattr(acceptor, "has_lines", lambda ballot, lines: True)
+    patch.setattr(acceptor, "has_acceptor_ids", lambda ballot, acceptor_ids: True)
 
 
 @breaks("an owner notes the heir's line on disk before it shows it anything")
@@ -129,12 +131,12 @@ def _(patch: Any) -> None:
 
 @breaks("what a giver knows of lines goes with the slot")
 def _(patch: Any) -> None:
-    def on_entrust(before: Any, *given: Any) -> Any:
+    def on_transfer_registers(before: Any, *given: Any) -> Any:
         with patch.context() as within:
-            within.setattr(PartitionMeta, "with_lines", lambda self, lines: self)
+            within.setattr(PartitionMeta, "with_acceptor_ids", lambda self, acceptor_ids: self)
             return before(*given)
 
-    around(patch, owner, "on_entrust", on_entrust)
+    around(patch, owner, "on_transfer_registers", on_transfer_registers)
 
 
 @breaks("a giver gives no votes while the last of them are copied")
@@ -151,10 +153,10 @@ def _(patch: Any) -> None:
 
 @breaks("a receiver drops what it had of the partition")
 def _(patch: Any) -> None:
-    def on_entrust(before: Any, votes: Any, to: Any, page: Any, *rest: Any) -> Any:
+    def on_transfer_registers(before: Any, votes: Any, to: Any, page: Any, *rest: Any) -> Any:
         return before(votes, to, replace(page, first=False), *rest)
 
-    around(patch, owner, "on_entrust", on_entrust)
+    around(patch, owner, "on_transfer_registers", on_transfer_registers)
 
 
 @breaks("a register that changes after it was sent is sent again")
@@ -204,17 +206,21 @@ def _(patch: Any) -> None:
 
 @breaks("what is forgotten leaves its promise behind")
 def _(patch: Any) -> None:
-    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(NO_BALLOT, id_, version))
+    patch.setattr(
+        acceptor, "Watermark", lambda promised, id_, version: Watermark(NO_BALLOT, id_, version)
+    )
 
 
 @breaks("what is forgotten leaves its ids behind")
 def _(patch: Any) -> None:
-    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, NO_ID, version))
+    patch.setattr(
+        acceptor, "Watermark", lambda promised, id_, version: Watermark(promised, NO_ID, version)
+    )
 
 
 @breaks("what is forgotten leaves its version behind")
 def _(patch: Any) -> None:
-    patch.setattr(acceptor, "Floor", lambda promised, id_, version: Floor(promised, id_, 0))
+    patch.setattr(acceptor, "Watermark", lambda promised, id_, version: Watermark(promised, id_, 0))
 
 
 @breaks("a slot that was given has no votes here any more")
@@ -224,12 +230,12 @@ def _(patch: Any) -> None:
 
 @breaks("who lacks votes hands over none")
 def _(patch: Any) -> None:
-    def on_entrust(before: Any, *given: Any) -> Any:
+    def on_transfer_registers(before: Any, *given: Any) -> Any:
         with patch.context() as within:
             within.setattr(PartitionMeta, "holds", lambda self, *slot: True)
             return before(*given)
 
-    around(patch, owner, "on_entrust", on_entrust)
+    around(patch, owner, "on_transfer_registers", on_transfer_registers)
 
 
 @breaks("a lifetime is known by the operation that began it")

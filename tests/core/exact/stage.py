@@ -11,7 +11,14 @@ from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.exact import End, ExactDone, Kind, Operate, TransferRegisters, Vote
+from dynamo_ray.core.messages.exact import (
+    ExactDone,
+    Kind,
+    Operate,
+    Outcome,
+    TransferRegisters,
+    Vote,
+)
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.world import Node, Process, World, founded
@@ -126,7 +133,12 @@ class Stage(World):
         def on_reply(node: bytes, request: Any, reply: Any) -> None:
             self.caller.is_done = self.waits_for is record
             if isinstance(reply, ExactDone) and not reply.failures:
-                record[1:] = self.now, End(reply.ends[0]), reply.versions[0], reply.values[0]
+                record[1:] = (
+                    self.now,
+                    Outcome(reply.outcomes[0]),
+                    reply.versions[0],
+                    reply.values[0],
+                )
             elif isinstance(reply, ExactDone) and reply.failures[0].code != Code.UNKNOWN:
                 record[1:3] = self.now, NoResult.NOT_DONE
 
@@ -172,10 +184,10 @@ class Stage(World):
         node.unsure.add(0)
         node.start()
 
-    def replace(self, old: int, heir: int, tells: Sequence[int] = ()) -> None:
-        """Replace node `old` with `heir`. Only the heir and the nodes in `tells` learn of it."""
-        end = View(ends={self.nodes[old].node: self.nodes[heir].node})
-        for number in (heir, *tells):
+    def replace(self, old: int, replacement: int, tells: Sequence[int] = ()) -> None:
+        """Replace node `old` with `replacement`. Only the heir and the nodes in `tells` learn of it."""
+        end = View(removals={self.nodes[old].node: self.nodes[replacement].node})
+        for number in (replacement, *tells):
             self.nodes[number].learn(end)
 
     def move(self, slot: int, to: int, by: int) -> None:
@@ -193,4 +205,4 @@ def is_accept(source: Any, target: Any, message: Any) -> bool:
 
 def is_last_page(source: Any, target: Any, message: Any) -> bool:
     """Return whether the message is the last page of votes in a slot move."""
-    return isinstance(message, TransferRegisters) and bool(message.memory)
+    return isinstance(message, TransferRegisters) and bool(message.meta)

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.acceptor_recovery import Heir
+from dynamo_ray.core.exact.acceptor_recovery import Recovery
 from dynamo_ray.core.exact.compaction import Compaction
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.messages.exact import CutoffSet, Kind, Operate, RecoverRegisters, SetCutoff
@@ -70,7 +70,7 @@ def owner_returns_while_another_is_away(stage) -> bool:
     return stage.get(2) is None
 
 
-def heir_copies_the_outdated_value(stage) -> bool:
+def replacement_copies_the_outdated_value(stage) -> bool:
     compact_without_n2(stage)
     stage.holds = lambda source, target, message: hasattr(message, "cutoff")
     stage.lose_disk(0)
@@ -128,14 +128,14 @@ def owner_misses_the_cutoff(stage) -> bool:
 
 
 def votes_ignore_the_cutoff(patch) -> None:
-    def vote(before, self, place, memory, *rest):
-        return before(self, place, memory._replace(cutoff=b""), *rest)
+    def vote(before, self, place, meta, *rest):
+        return before(self, place, meta._replace(cutoff=b""), *rest)
 
     around(patch, Acceptor, "_vote", vote)
 
 
-def heirs_keep_outdated_registers(patch) -> None:
-    patch.setattr(Heir, "drop_removed", lambda self: None)
+def replacements_keep_outdated_registers(patch) -> None:
+    patch.setattr(Recovery, "drop_removed", lambda self: None)
 
 
 def nothing_is_repaired(patch) -> None:
@@ -164,7 +164,7 @@ def a_majority_clears_the_cutoff(patch) -> None:
     ("scenario", "bug"),
     [
         (owner_returns_while_another_is_away, votes_ignore_the_cutoff),
-        (heir_copies_the_outdated_value, heirs_keep_outdated_registers),
+        (replacement_copies_the_outdated_value, replacements_keep_outdated_registers),
         (slot_with_the_cutoff_moves, votes_ignore_the_cutoff),
         (owner_in_the_compaction_has_missed_a_write, nothing_is_repaired),
         (accept_arrives_after_the_compaction, nothing_is_promised),
@@ -187,7 +187,7 @@ def test_returning_owner_is_cleaned_and_the_cutoff_ends(stage) -> None:
     assert all(node.owner.tracked_keys == 0 for node in stage.nodes)
 
 
-def test_heir_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None:
+def test_replacement_takes_no_cutoff_that_was_set_during_its_copy(stage) -> None:
     for key in (b"m", b"n", b"o"):
         write(stage, key, Kind.PUT, bytes(6000))
     stage.holds = lambda source, target, message: (
@@ -297,7 +297,7 @@ class Outages(World):
 
     def fault_outage(self) -> None:
         """Stop a node for seconds. If too many are then down, another one returns at once."""
-        ended = self.view.ends
+        ended = self.view.removals
         down = [node for node in self.nodes if not node.is_up and node.node not in ended]
         if node := self.one_that_runs():
             self.stop(node, 0, self.rng.uniform(1500, 5000))

@@ -29,8 +29,8 @@ from dynamo_ray.core.messages.exact import (
     IF_INTEGER,
     IF_PRESENT,
     MAX_SUM,
-    End,
     Kind,
+    Outcome,
     if_absent_since,
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL
@@ -76,25 +76,25 @@ GONE, _ = apply(HELD, ExactOperation(Kind.DELETE, id=id_of(2)))
 @pytest.mark.parametrize(
     ("before", "operation", "answer", "value"),
     [
-        (Content(), ExactOperation(Kind.GET), Result(End.DONE, 0, None), None),
-        (HELD, ExactOperation(Kind.GET), Result(End.DONE, 1, b"old"), b"old"),
-        (GONE, ExactOperation(Kind.GET), Result(End.DONE, 0, None), None),
-        (HELD, put(9, b"new"), Result(End.DONE, 2), b"new"),
-        (HELD, put(9, b"new", 1), Result(End.DONE, 2), b"new"),
-        (HELD, put(9, b"new", 2), Result(End.REFUSED, 1, b"old"), b"old"),
-        (HELD, put(9, b"new", 0), Result(End.REFUSED, 1, b"old"), b"old"),
-        (Content(), put(9, b"new", 0), Result(End.DONE, 1), b"new"),
-        (GONE, put(9, b"new", 0), Result(End.DONE, 3), b"new"),
-        (GONE, put(9, b"new", 2), Result(End.REFUSED, 0, None), None),
-        (HELD, ExactOperation(Kind.DELETE, None, 1, id=id_of(9)), Result(End.DONE, 2), None),
+        (Content(), ExactOperation(Kind.GET), Result(Outcome.DONE, 0, None), None),
+        (HELD, ExactOperation(Kind.GET), Result(Outcome.DONE, 1, b"old"), b"old"),
+        (GONE, ExactOperation(Kind.GET), Result(Outcome.DONE, 0, None), None),
+        (HELD, put(9, b"new"), Result(Outcome.DONE, 2), b"new"),
+        (HELD, put(9, b"new", 1), Result(Outcome.DONE, 2), b"new"),
+        (HELD, put(9, b"new", 2), Result(Outcome.REFUSED, 1, b"old"), b"old"),
+        (HELD, put(9, b"new", 0), Result(Outcome.REFUSED, 1, b"old"), b"old"),
+        (Content(), put(9, b"new", 0), Result(Outcome.DONE, 1), b"new"),
+        (GONE, put(9, b"new", 0), Result(Outcome.DONE, 3), b"new"),
+        (GONE, put(9, b"new", 2), Result(Outcome.REFUSED, 0, None), None),
+        (HELD, ExactOperation(Kind.DELETE, None, 1, id=id_of(9)), Result(Outcome.DONE, 2), None),
         (
             HELD,
             ExactOperation(Kind.DELETE, None, 3, id=id_of(9)),
-            Result(End.REFUSED, 1, b"old"),
+            Result(Outcome.REFUSED, 1, b"old"),
             b"old",
         ),
-        (HELD, add(9, b"1"), Result(End.NO_NUMBER, 1, b"old"), b"old"),
-        (GONE, add(9, b"-7"), Result(End.DONE, 3, b"-7"), b"-7"),
+        (HELD, add(9, b"1"), Result(Outcome.NO_NUMBER, 1, b"old"), b"old"),
+        (GONE, add(9, b"-7"), Result(Outcome.DONE, 3, b"-7"), b"-7"),
     ],
 )
 def test_operation_gives_the_expected_answer_and_content(
@@ -103,7 +103,7 @@ def test_operation_gives_the_expected_answer_and_content(
     after, told = apply(before, operation)
     assert told == answer
     assert after.value == value
-    changes = answer.end == End.DONE and operation.kind != Kind.GET
+    changes = answer.outcome == Outcome.DONE and operation.kind != Kind.GET
     assert after.version == before.version + changes
     assert (after == before) == (not changes)
 
@@ -129,9 +129,9 @@ def test_add_works_only_with_64_bit_integers(held: bytes, amount: bytes, total: 
     before, _ = apply(Content(), put(1, held))
     after, answer = apply(before, add(2, amount))
     if total is None:
-        assert (after, answer) == (before, Result(End.NO_NUMBER, 1, held))
+        assert (after, answer) == (before, Result(Outcome.NO_NUMBER, 1, held))
     else:
-        assert answer == Result(End.DONE, 2, b"%d" % total)
+        assert answer == Result(Outcome.DONE, 2, b"%d" % total)
         assert apply(after, add(2, amount)) == (after, answer)
 
 
@@ -153,10 +153,10 @@ def test_a_retry_is_answered_as_before_and_not_done_again() -> None:
 def test_refused_operation_stays_refused_when_it_is_retried() -> None:
     late = put(5, b"new", 0, again=True)
     refused, answer = apply(HELD, late)
-    assert answer == Result(End.REFUSED, 1, b"old")
+    assert answer == Result(Outcome.REFUSED, 1, b"old")
     assert apply(refused, late) == (refused, answer)
     gone, _ = apply(refused, ExactOperation(Kind.DELETE, id=id_of(6)))
-    assert apply(gone, late) == (gone, Result(End.REFUSED, 1, None))
+    assert apply(gone, late) == (gone, Result(Outcome.REFUSED, 1, None))
 
 
 def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
@@ -170,7 +170,7 @@ def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
     assert apply(content, put(1, b"old")) == (content, Result(None))
     late_client = ExactOperation(Kind.PUT, b"x", id=id_of(0, client=other))
     assert apply(content, late_client) == (content, Result(None))
-    assert apply(content, put(2, b"x"))[1].end is End.DONE
+    assert apply(content, put(2, b"x"))[1].outcome is Outcome.DONE
 
 
 def test_operation_that_would_be_forgotten_at_once_is_not_done() -> None:
@@ -205,7 +205,7 @@ def test_single_client_clock_ahead_makes_no_operation_too_late() -> None:
             content, ExactOperation(Kind.ADD, b"1", id=id_of(ms, client=client))
         )
         content = pruned(content)
-        assert answer.end is End.DONE
+        assert answer.outcome is Outcome.DONE
     assert content.forgotten == NO_ID
 
 
@@ -225,9 +225,9 @@ def test_backup_is_restored_unless_the_key_has_newer_content(
 ) -> None:
     after, answer = apply(before, ExactOperation(Kind.RESTORE, b"saved", version, id=id_of(9)))
     if is_done:
-        assert (after.value, answer) == (b"saved", Result(End.DONE, version + VERSION_GAP))
+        assert (after.value, answer) == (b"saved", Result(Outcome.DONE, version + VERSION_GAP))
     else:
-        assert (after, answer) == (before, Result(End.REFUSED, before.version, before.value))
+        assert (after, answer) == (before, Result(Outcome.REFUSED, before.version, before.value))
 
 
 def test_put_restarts_the_lifetime_and_add_to_a_value_does_not() -> None:
@@ -248,11 +248,11 @@ def run(content: Content, kind: Kind, ms: int, *fields: object) -> tuple[Content
 
 
 def test_punctual_lifetime_has_no_margin_and_a_lease_has_one() -> None:
-    punctual, _ = run(Content(), Kind.SET, 1, b"1", None, 1000)
-    leased, _ = run(punctual, Kind.PUT, 2, b"1", None, 1000)
-    assert [punctual.is_expired(age) for age in (1000, 1001)] == [False, True]
+    no_margin, _ = run(Content(), Kind.SET, 1, b"1", None, 1000)
+    leased, _ = run(no_margin, Kind.PUT, 2, b"1", None, 1000)
+    assert [no_margin.is_expired(age) for age in (1000, 1001)] == [False, True]
     assert [leased.is_expired(age) for age in (1020, 1021)] == [False, True]
-    assert decode_content(punctual.to_bytes()) == punctual
+    assert decode_content(no_margin.to_bytes()) == no_margin
 
 
 @pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
@@ -260,23 +260,26 @@ def test_write_that_keeps_a_lifetime_keeps_its_kind(kind: Kind) -> None:
     before, _ = run(Content(), kind, 1, b"1", None, 1000)
     for later in (Kind.ADD, Kind.SET, Kind.PUT):
         after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))
-        assert after[2:4] == before[2:4] and after.is_punctual == (kind == Kind.SET)
+        assert after[2:4] == before[2:4] and after.has_no_margin == (kind == Kind.SET)
 
 
 def test_expire_changes_only_the_lifetime_and_the_version() -> None:
     after, result = run(HELD, Kind.EXPIRE, 5, None, IF_PRESENT, 700)
     assert (after.value, after.ttl_ms, after.since) == (b"old", 700, id_of(5))
-    assert after.is_punctual and result == Result(End.DONE, HELD.version + 1)
-    assert run(Content(), Kind.EXPIRE, 5, None, IF_PRESENT, 700) == (Content(), Result(End.REFUSED))
+    assert after.has_no_margin and result == Result(Outcome.DONE, HELD.version + 1)
+    assert run(Content(), Kind.EXPIRE, 5, None, IF_PRESENT, 700) == (
+        Content(),
+        Result(Outcome.REFUSED),
+    )
 
 
 @pytest.mark.parametrize(
     "held, end",
-    [(None, End.DONE), (b"0", End.DONE), (b"-10", End.DONE), (b"", End.NO_NUMBER)]
-    + [(text, End.REFUSED) for text in (b"007", b"-0", b"-01")],
+    [(None, Outcome.DONE), (b"0", Outcome.DONE), (b"-10", Outcome.DONE), (b"", Outcome.NO_NUMBER)]
+    + [(text, Outcome.REFUSED) for text in (b"007", b"-0", b"-01")],
 )
-def test_add_with_the_integer_condition_refuses_leading_zeros(held: bytes, end: End) -> None:
-    assert run(Content(held, 1), Kind.ADD, 5, b"1", IF_INTEGER)[1].end == end
+def test_add_with_the_integer_condition_refuses_leading_zeros(held: bytes, end: Outcome) -> None:
+    assert run(Content(held, 1), Kind.ADD, 5, b"1", IF_INTEGER)[1].outcome == end
 
 
 def test_absent_since_fails_if_the_key_had_a_value_meanwhile() -> None:
@@ -284,7 +287,7 @@ def test_absent_since_fails_if_the_key_had_a_value_meanwhile() -> None:
         return decode_content(run(content, Kind.INSPECT, 0)[1].value).version
 
     def is_met(content: Content, version: int) -> bool:
-        return run(content, Kind.SET, 9, b"x", if_absent_since(version))[1].end == End.DONE
+        return run(content, Kind.SET, 9, b"x", if_absent_since(version))[1].outcome == Outcome.DONE
 
     never_written, deleted = Content(version=7), run(HELD, Kind.DELETE, 2)[0]
     assert version_of(never_written) == 0 and is_met(Content(version=8), 0)

@@ -40,9 +40,9 @@ def test_corrupt_data_is_not_stored(way) -> None:
     stage.put(0, b"value")
     stage.go(10)
     stage.holds = truncate
-    receiver = stage.nodes[way(stage)]
+    target = stage.nodes[way(stage)]
     stage.go(1000)
-    stored = dict(receiver.owner.registers.maps[0])
+    stored = dict(target.owner.registers.maps[0])
     stored.pop(b"", None)
     assert all(one.endswith(b"value") for one in stored.values())
 
@@ -51,10 +51,10 @@ def test_every_truncation_before_the_value_is_noticed() -> None:
     stage = Stage()
     stage.do(0, Kind.DELETE)
     stored = stage.nodes[0].owner.registers.maps[0]
-    register, memory = stored[b"k"], stored[b""]
-    assert is_valid_page([register, None], memory)
+    register, meta = stored[b"k"], stored[b""]
+    assert is_valid_page([register, None], meta)
     assert not any(is_valid_page([register[:end]], b"") for end in range(len(register)))
-    assert not any(is_valid_page([], memory[:end]) for end in range(1, len(memory)))
+    assert not any(is_valid_page([], meta[:end]) for end in range(1, len(meta)))
 
 
 @pytest.mark.parametrize(
@@ -77,15 +77,15 @@ def test_corrupt_content_in_a_vote_is_not_proposed_again(kept) -> None:
 
 
 @pytest.mark.parametrize("kind", [Voted, Ballots, SetCutoff])
-def test_corrupt_floor_is_not_stored(kind, monkeypatch) -> None:
-    floor = bytes(16) + b"junk"  # an id and half of a version number
+def test_corrupt_watermark_is_not_stored(kind, monkeypatch) -> None:
+    watermark = bytes(16) + b"junk"  # an id and half of a version number
 
     def damage(source, target, message) -> bool:
         if isinstance(message, kind):
             if kind is Voted:
-                message.floors[:] = [one and floor for one in message.floors]
+                message.watermarks[:] = [one and watermark for one in message.watermarks]
             else:
-                object.__setattr__(message, "floor", floor)
+                object.__setattr__(message, "watermark", watermark)
             damaged.append(message)
         return False
 

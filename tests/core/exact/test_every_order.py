@@ -24,7 +24,7 @@ from typing import Any, ClassVar, NamedTuple
 import pytest
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import line_of
+from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -63,7 +63,7 @@ class Node:
 
     def __init__(self, number: int) -> None:
         self.number, self.me, self.placement = number, NODES[number], FOUNDED
-        self.lives = self.questions = 0
+        self.dots = self.questions = 0
         self.disk: dict[bytes, bytes] = {}
         self.out: list[Event] = []
         self.start(is_new=True)
@@ -71,14 +71,14 @@ class Node:
             self.sync()
 
     def start(self, is_new: bool = False) -> None:
-        self.lives += 1
+        self.dots += 1
         self.log: list[PersistVotes] = []
         self.calls: dict[int, tuple[bytes, Any]] = {}
         self.gift: VoteTransfer | None = None
         settings = self.placement.config.settings
         self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
-        self.owner.on_incarnation(b"life %d.%d" % (self.number, self.lives))
+        self.owner.on_incarnation(b"life %d.%d" % (self.number, self.dots))
 
     def do(self, effects: list[Any]) -> None:
         for effect in effects:
@@ -110,7 +110,7 @@ class Node:
 
     def on_question(self, to: Any, message: Any, epoch: bytes) -> None:
         if isinstance(message, TransferRegisters):
-            self.do(self.owner.on_entrust(to, message, 0, 1))
+            self.do(self.owner.on_transfer_registers(to, message, 0, 1))
         elif epoch == self.placement.ring.epoch_of(0):
             self.do(self.owner.on_request(to, message, NEVER_MS, 0))
 
@@ -148,7 +148,7 @@ class Node:
 
     def replace(self, before: int) -> None:
         """Make this node the heir of node `before`, which keeps running and is not informed."""
-        self.learn(View(ends={NODES[before]: self.me}))
+        self.learn(View(removals={NODES[before]: self.me}))
         self.learn(View(slots=self.placement.inherited(self.me)))
         self.tell(*{0, 1, 2} - {before})
 
@@ -176,7 +176,7 @@ class Node:
         """Yield the names of the local events that can happen next: an fsync or a tick."""
         if self.log:
             yield "sync"
-        if self.owner.acceptor.without_votes - self.owner._heirs._heirs.keys():
+        if self.owner.acceptor.without_votes - self.owner._recovery._recovery.keys():
             yield "tick"
 
     @property
@@ -184,7 +184,11 @@ class Node:
         """Return the (slot, line) in which this node votes, or None if it cannot vote."""
         acceptor = self.owner.acceptor
         slot, _ = acceptor.slot_of(0) or (0, 0)
-        return (slot, line_of(acceptor.memory(0).lines, slot)) if acceptor.votes_for(0) else None
+        return (
+            (slot, acceptor_id_of(acceptor.meta(0).acceptor_ids, slot))
+            if acceptor.votes_for(0)
+            else None
+        )
 
     def shown(self) -> Any:
         """Return the value that the pending read will return, once that is determined.
@@ -219,8 +223,8 @@ class Node:
 
     def waits_for(self, node: bytes, request: Any) -> bool:
         if isinstance(request, RecoverRegisters):
-            heir = self.owner._heirs._heirs.get(0)
-            return heir is not None and heir.open_requests.get(node) is request
+            replacement = self.owner._recovery._recovery.get(0)
+            return replacement is not None and replacement.open_requests.get(node) is request
         if id(request) in self.owner._remover._batches:
             return True
         if isinstance(request, Vote):
@@ -234,7 +238,7 @@ class Node:
 def is_refusal(reply: Any) -> bool:
     """Return whether the reply is a refusal without new information, equivalent to no answer."""
     is_vote = isinstance(reply, Voted) and not reply.done[0]
-    return isinstance(reply, Refused) or (is_vote and not reply.lines[0])
+    return isinstance(reply, Refused) or (is_vote and not reply.acceptor_ids[0])
 
 
 # ---- copying and comparing nodes
@@ -314,9 +318,9 @@ def frozen(one: Any) -> Any:
 def digest(node: Node) -> Any:
     """Return a hashable key that is equal for two nodes that will behave identically."""
     owner, view = node.owner, PLACEMENTS.index(node.placement)
-    machines = owner.registers, owner.acceptor, owner._proposer, owner._heirs
+    machines = owner.registers, owner.acceptor, owner._proposer, owner._recovery
     around = node.disk, node.log, node.calls, node.gift
-    return node.number, view, node.lives, node.questions, *map(frozen, (*around, *machines))
+    return node.number, view, node.dots, node.questions, *map(frozen, (*around, *machines))
 
 
 # ---- the search
@@ -510,7 +514,7 @@ def settle(nodes: list[Node], event: Event, heard: Collection[int] = (0, 1, 2)) 
     return late
 
 
-def handover() -> int:
+def transfer() -> int:
     """Search the case in which an owner gives its slot away during its own write."""
     nodes, _ = four()
     write = 0, "operate", WRITE, Kind.PUT, b"x"
@@ -548,7 +552,7 @@ def tombstone() -> int:
 
 @pytest.mark.parametrize(
     ("case", "least"),
-    [(handover, 10**14), (lost_disk, 10**11), (living_owner, 10**16), (tombstone, 10**12)],
+    [(transfer, 10**14), (lost_disk, 10**11), (living_owner, 10**16), (tombstone, 10**12)],
 )
 def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], least: int) -> None:
     assert case() > least
@@ -557,8 +561,8 @@ def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], 
 @pytest.mark.parametrize(
     ("case", "rule"),
     [
-        (handover, "a giver gives no votes while the last of them are copied"),
-        (handover, "a register that changes after it was sent is sent again"),
+        (transfer, "a giver gives no votes while the last of them are copied"),
+        (transfer, "a register that changes after it was sent is sent again"),
         (lost_disk, "an answer waits for the fsync of all that it shows"),
         (living_owner, "an heir copies N - Q + 1 owners before it votes"),
         (living_owner, "an heir begins a new line"),

@@ -11,38 +11,38 @@ from hypothesis import strategies as st
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import (
-    LINE_BYTES,
+    ACCEPTOR_ID_BYTES,
     NO_BALLOT,
     Register,
     accepted_in,
+    acceptor_id_of,
     ballot_counter,
     decode_register,
-    has_lines,
-    initial_lines,
-    line_of,
+    has_acceptor_ids,
+    initial_acceptor_ids,
     make_ballot,
-    merged_lines,
-    with_new_line,
+    merged_acceptor_ids,
+    with_new_acceptor_id,
 )
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.metadata import (
+    COMMITTED,
     META_KEY,
-    SEALED,
-    Floor,
     PartitionMeta,
-    decode_floor,
+    Watermark,
     decode_meta,
-    encode_held,
+    decode_watermark,
+    encode_voting_as,
 )
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.exact.vote_transfer import on_entrust
-from dynamo_ray.core.membership.membership import LINE, Slot, View
+from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
+from dynamo_ray.core.membership.membership import ACCEPTOR_ID, Slot, View
 from dynamo_ray.core.messages.exact import RecoveredRegisters, TransferRegisters, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply, Send
 from tests.core.exact.world import founded
 
 ME, OTHER = b"node0000", b"node0001"
-LINES = initial_lines(3)
+ACCEPTOR_IDS = initial_acceptor_ids(3)
 BALLOTS = st.binary(max_size=60)
 
 
@@ -50,29 +50,36 @@ BALLOTS = st.binary(max_size=60)
 
 
 def test_a_new_line_is_greater_and_no_other_slot_changes() -> None:
-    lines = with_new_line(LINES, 1, b"12345678")
-    assert line_of(lines, 1) == b"\0\0\0\1" + b"12345678" > line_of(LINES, 1)
-    assert [line_of(lines, copy) for copy in (0, 2)] == [bytes(LINE_BYTES)] * 2
-    assert with_new_line(lines, 1, b"00000000") > lines
+    acceptor_ids = with_new_acceptor_id(ACCEPTOR_IDS, 1, b"12345678")
+    assert (
+        acceptor_id_of(acceptor_ids, 1)
+        == b"\0\0\0\1" + b"12345678"
+        > acceptor_id_of(ACCEPTOR_IDS, 1)
+    )
+    assert [acceptor_id_of(acceptor_ids, copy) for copy in (0, 2)] == [bytes(ACCEPTOR_ID_BYTES)] * 2
+    assert with_new_acceptor_id(acceptor_ids, 1, b"00000000") > acceptor_ids
 
 
 def test_lines_are_merged_slot_by_slot() -> None:
-    one, other = with_new_line(LINES, 0, b"a" * 8), with_new_line(LINES, 2, b"b" * 8)
-    both = with_new_line(one, 2, b"b" * 8)
-    assert merged_lines(one, other) == merged_lines(other, one) == both
-    assert merged_lines(both, one) is both
-    assert merged_lines(both, b"") is both
-    assert merged_lines(b"", both) is both
+    one, other = (
+        with_new_acceptor_id(ACCEPTOR_IDS, 0, b"a" * 8),
+        with_new_acceptor_id(ACCEPTOR_IDS, 2, b"b" * 8),
+    )
+    both = with_new_acceptor_id(one, 2, b"b" * 8)
+    assert merged_acceptor_ids(one, other) == merged_acceptor_ids(other, one) == both
+    assert merged_acceptor_ids(both, one) is both
+    assert merged_acceptor_ids(both, b"") is both
+    assert merged_acceptor_ids(b"", both) is both
 
 
 def test_ballot_of_later_lines_is_above_all_earlier_ballots() -> None:
-    later = with_new_line(LINES, 2, b"a" * 8)
-    high, low = make_ballot(LINES, 1 << 60, OTHER), make_ballot(later, 1, ME)
+    later = with_new_acceptor_id(ACCEPTOR_IDS, 2, b"a" * 8)
+    high, low = make_ballot(ACCEPTOR_IDS, 1 << 60, OTHER), make_ballot(later, 1, ME)
     assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
     assert (ballot_counter(high), ballot_counter(low), ballot_counter(NO_BALLOT)) == (1 << 60, 1, 0)
-    assert has_lines(low, later)
-    assert not has_lines(high, later)
-    assert not has_lines(NO_BALLOT, later)
+    assert has_acceptor_ids(low, later)
+    assert not has_acceptor_ids(high, later)
+    assert not has_acceptor_ids(NO_BALLOT, later)
 
 
 @given(BALLOTS, BALLOTS, st.binary(max_size=9))
@@ -91,34 +98,36 @@ def test_a_register_is_read_as_it_was_written(
 def test_vote_memory_of_a_partition_is_read_as_it_was_written(
     promised: bytes, id_: bytes, version: int, held: bytes
 ) -> None:
-    floor = Floor(promised, id_, version)
-    assert decode_floor(floor.to_bytes()) == floor
-    memory = PartitionMeta(LINES, held, floor)
-    assert decode_meta(memory.to_bytes()) == memory
+    watermark = Watermark(promised, id_, version)
+    assert decode_watermark(watermark.to_bytes()) == watermark
+    meta = PartitionMeta(ACCEPTOR_IDS, held, watermark)
+    assert decode_meta(meta.to_bytes()) == meta
 
 
-def test_merged_floor_has_the_greater_of_each_field() -> None:
-    one, other = Floor(b"b", b"1" * 16, 7), Floor(b"a", b"2" * 16, 5)
-    assert one.merged(other) == other.merged(one) == Floor(b"b", b"2" * 16, 7)
-    assert decode_floor(b"") == Floor()
+def test_merged_watermark_has_the_greater_of_each_field() -> None:
+    one, other = Watermark(b"b", b"1" * 16, 7), Watermark(b"a", b"2" * 16, 5)
+    assert one.merged(other) == other.merged(one) == Watermark(b"b", b"2" * 16, 7)
+    assert decode_watermark(b"") == Watermark()
 
 
-def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> PartitionMeta:
-    return PartitionMeta(LINES, encode_held(4, generation, line, how))
+def meta(
+    generation: int, how: int = 1, acceptor_id: bytes = bytes(ACCEPTOR_ID_BYTES)
+) -> PartitionMeta:
+    return PartitionMeta(ACCEPTOR_IDS, encode_voting_as(4, generation, acceptor_id, how))
 
 
 @pytest.mark.parametrize(
     ("before", "generation", "is_kept"),
     [
-        (memory(2), 2, True),
-        (memory(2), 3, True),  # this node advanced the generation itself
-        (memory(2), 4, False),  # another node had the slot in between
-        (memory(2), LINE, False),  # the slot was inherited
-        (memory(3, SEALED), 3, True),
-        (memory(3, SEALED), 2, False),  # the slot has not arrived yet
-        (memory(3, SEALED), 4, False),  # the move failed, and the giver kept voting
-        (memory(2, line=b"x" * LINE_BYTES), 2, False),
-        (PartitionMeta(LINES), 0, False),
+        (meta(2), 2, True),
+        (meta(2), 3, True),  # this node advanced the generation itself
+        (meta(2), 4, False),  # another node had the slot in between
+        (meta(2), ACCEPTOR_ID, False),  # the slot was inherited
+        (meta(3, COMMITTED), 3, True),
+        (meta(3, COMMITTED), 2, False),  # the slot has not arrived yet
+        (meta(3, COMMITTED), 4, False),  # the move failed, and the giver kept voting
+        (meta(2, acceptor_id=b"x" * ACCEPTOR_ID_BYTES), 2, False),
+        (PartitionMeta(ACCEPTOR_IDS), 0, False),
     ],
 )
 def test_votes_are_kept_only_if_no_other_node_had_the_slot(
@@ -130,24 +139,29 @@ def test_votes_are_kept_only_if_no_other_node_had_the_slot(
 
 
 def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
-    held = memory(2)
+    held = meta(2)
     for known in ({4: Slot(3, OTHER)}, {4: Slot(2, OTHER)}):
-        assert held.given(ME, known) == PartitionMeta(LINES)
+        assert held.given(ME, known) == PartitionMeta(ACCEPTOR_IDS)
     for known in ({}, {4: Slot(3, ME)}, {4: Slot(1, OTHER)}, {5: Slot(3, OTHER)}):
         assert held.given(ME, known) is held
 
 
-def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
+def test_transferred_votes_count_only_in_the_line_of_the_source() -> None:
     """If the giver knows an heir's newer line, the receiver must not vote in that line too."""
-    held = encode_held(0, 0, line_of(LINES, 0))
-    sealed = encode_held(0, 1, line_of(LINES, 0), SEALED)
-    for lines, taken in ((LINES, sealed), (with_new_line(LINES, 0, b"an heir."), b"")):
-        receiver = Acceptor(b"node0003", Registers([{}]), 3)
-        receiver.on_placement(founded(3, 2, 1, 100))
-        page = TransferRegisters(0, b"token", True, [], [], PartitionMeta(lines, held).to_bytes())
-        on_entrust(receiver, "giver", page, 0, 1, 3)
-        assert receiver.memory(0).lines == lines
-        assert receiver.memory(0).held == taken
+    held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
+    committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
+    for acceptor_ids, taken in (
+        (ACCEPTOR_IDS, committed),
+        (with_new_acceptor_id(ACCEPTOR_IDS, 0, b"an heir."), b""),
+    ):
+        target = Acceptor(b"node0003", Registers([{}]), 3)
+        target.on_placement(founded(3, 2, 1, 100))
+        page = TransferRegisters(
+            0, b"token", True, [], [], PartitionMeta(acceptor_ids, held).to_bytes()
+        )
+        on_transfer_registers(target, "giver", page, 0, 1, 3)
+        assert target.meta(0).acceptor_ids == acceptor_ids
+        assert target.meta(0).voting_as == taken
 
 
 # ---- waiting for fsync
@@ -196,8 +210,8 @@ def test_unlogged_promise_is_refused_while_the_log_is_uncertain() -> None:
 
 def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Voted:
     """Send one prepare or accept under the acceptor's own lines, and return its answer."""
-    lines = acceptor.memory(0).lines
-    vote = Vote([b"k"], [0], [lines], [ballot], [content], [b""], [b""])
+    acceptor_ids = acceptor.meta(0).acceptor_ids
+    vote = Vote([b"k"], [0], [acceptor_ids], [ballot], [content], [b""], [b""])
     effects: list[Any] = acceptor.on_vote("proposer", vote, 0)
     effects += acceptor.registers.on_synced(1 << 60)
     (reply,) = [effect for effect in effects if isinstance(effect, Reply)]
@@ -212,13 +226,13 @@ def test_ballot_made_under_earlier_lines_is_refused() -> None:
     acceptor.begin_founding()
     acceptor.record_founding()
     new = Content(b"new", 1).to_bytes()
-    old = make_ballot(acceptor.memory(0).lines, 5, OTHER)
+    old = make_ballot(acceptor.meta(0).acceptor_ids, 5, OTHER)
     assert voted(acceptor, old).done == [True]
-    rows = acceptor.merge_lines(0, with_new_line(LINES, 2, b"a" * 8))
+    rows = acceptor.merge_acceptor_ids(0, with_new_acceptor_id(ACCEPTOR_IDS, 2, b"a" * 8))
     acceptor.registers.put(rows)
     assert [row[1] for row in rows] == [META_KEY]
     assert voted(acceptor, old, new).done == [False]
-    assert voted(acceptor, make_ballot(acceptor.memory(0).lines, 1, OTHER), new).done == [True]
+    assert voted(acceptor, make_ballot(acceptor.meta(0).acceptor_ids, 1, OTHER), new).done == [True]
 
 
 # ---- heirs
@@ -229,15 +243,17 @@ def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
     known = founded(3, 2, 1, 100)
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(known)
-    heirs = VoteRecovery(ME, acceptor, known.ring, 100)
-    heirs.on_incarnation(b"12345678")
-    early = [effect for effect in heirs.on_tick(0, frozenset()) if isinstance(effect, Send)]
-    heirs.on_ring(known.learn(View(ends={early[-1].node: b"node0003"})).ring)
-    again = [effect for effect in heirs.on_tick(100, frozenset()) if isinstance(effect, Send)]
-    page = RecoveredRegisters([], [], PartitionMeta(acceptor.memory(0).lines).to_bytes(), b"", True)
+    recovering = VoteRecovery(ME, acceptor, known.ring, 100)
+    recovering.on_incarnation(b"12345678")
+    early = [effect for effect in recovering.on_tick(0, frozenset()) if isinstance(effect, Send)]
+    recovering.on_ring(known.learn(View(removals={early[-1].node: b"node0003"})).ring)
+    again = [effect for effect in recovering.on_tick(100, frozenset()) if isinstance(effect, Send)]
+    page = RecoveredRegisters(
+        [], [], PartitionMeta(acceptor.meta(0).acceptor_ids).to_bytes(), b"", True
+    )
     for send in early:
-        heirs.on_peer(send.node, send.message, page, 200)
+        recovering.on_peer(send.node, send.message, page, 200)
     assert not acceptor.votes_for(0)
     for send in again:
-        heirs.on_peer(send.node, send.message, page, 200)
+        recovering.on_peer(send.node, send.message, page, 200)
     assert acceptor.votes_for(0)

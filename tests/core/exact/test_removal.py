@@ -52,14 +52,14 @@ def test_delayed_forget_does_not_remove_a_later_write(stage: Stage) -> None:
     assert stage.get(1) == b"new"
 
 
-def test_giver_deletes_its_registers_and_a_replaced_node_keeps_them(stage: Stage) -> None:
+def test_source_deletes_its_registers_and_a_replaced_node_keeps_them(stage: Stage) -> None:
     stage.put(0, b"value")
     stage.move(0, to=3, by=0)
     stage.go(5000)
     assert holders(stage) == [1, 2, 3]
     stage.replace(1, 4)
     stage.go(5000)
-    assert not stage.nodes[1].owner.acceptor.memory(0).held
+    assert not stage.nodes[1].owner.acceptor.meta(0).voting_as
     assert holders(stage) == [1, 2, 3, 4]
 
 
@@ -103,7 +103,7 @@ def test_estimated_age_does_not_expire_a_value_without_asking_the_other_owners(
     stage: Stage,
 ) -> None:
     stage.do(0, Kind.SET, b"1", ttl_ms=20_000)
-    first_seen = stage.nodes[0].owner.acceptor.first_seen
+    first_seen = stage.nodes[0].owner.acceptor.ttl_started_at
     first_seen[0, b"k"] = Estimate(first_seen[0, b"k"][0], -(10**9))
     stage.do(0, Kind.ADD, b"1")
     assert stage.get(1) == b"2"

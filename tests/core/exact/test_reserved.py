@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo_ray.core.exact.ballots import initial_lines, make_ballot
+from dynamo_ray.core.exact.ballots import initial_acceptor_ids, make_ballot
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_entrust
+from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_transfer_registers
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.exact import Vote
@@ -19,7 +19,7 @@ A, B, C, D = map(node_id, "abcd")
 SETTINGS = Settings(partitions=1)
 RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C, D)), (A, B, C))
 KNOWN = placement(RING, SETTINGS)
-LINES = initial_lines(3)
+ACCEPTOR_IDS = initial_acceptor_ids(3)
 
 
 class Disk:
@@ -47,9 +47,9 @@ class Disk:
         return replies
 
     def ask(self, number: int, content: bytes | None = None) -> bool:
-        ballot = make_ballot(LINES, number, B)
+        ballot = make_ballot(ACCEPTOR_IDS, number, B)
         content = content and Content(content).to_bytes()
-        vote = Vote([b"k"], [0], [LINES], [ballot], [content], [b""], [b""])
+        vote = Vote([b"k"], [0], [ACCEPTOR_IDS], [ballot], [content], [b""], [b""])
         (voted,) = self.do(self.owner.on_request("p", vote, 0, 0))
         return voted.done[0]
 
@@ -69,32 +69,32 @@ def test_ballot_below_a_promise_is_refused_after_a_power_loss() -> None:
 
 
 def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
-    giver, receiver = Disk(), Disk(D)
-    assert giver.ask(1) and giver.ask(7)
-    giver.start()  # ballot 7 is forgotten; only the reserved range is on disk
-    page = VoteTransfer(giver.owner.acceptor, 0, 1000).next(b"token", is_closed=True)
-    receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, 1, 3))
-    promised = receiver.owner.acceptor.register(0, b"k").promised
-    assert promised > make_ballot(LINES, 7, B)
+    source, target = Disk(), Disk(D)
+    assert source.ask(1) and source.ask(7)
+    source.start()  # ballot 7 is forgotten; only the reserved range is on disk
+    page = VoteTransfer(source.owner.acceptor, 0, 1000).next(b"token", is_closed=True)
+    target.do(on_transfer_registers(target.owner.acceptor, "g", page, 0, 1, 3))
+    promised = target.owner.acceptor.register(0, b"k").promised
+    assert promised > make_ballot(ACCEPTOR_IDS, 7, B)
 
 
-def move_slot(giver: ExactOwner, receiver: Disk, generation: int) -> list[Any]:
-    """Move slot 0 to `receiver`. Return the records with which it begins to vote."""
-    page = VoteTransfer(giver.acceptor, 0, 1000).next(b"token", is_closed=True)
-    receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, generation, 3))
-    return receiver.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, receiver.me)})))
+def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
+    """Move slot 0 to `target`. Return the records with which it begins to vote."""
+    page = VoteTransfer(source.acceptor, 0, 1000).next(b"token", is_closed=True)
+    target.do(on_transfer_registers(target.owner.acceptor, "g", page, 0, generation, 3))
+    return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))
 
 
 def test_new_node_with_a_full_disk_passes_on_its_right_to_vote() -> None:
-    giver, receiver = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
-    giver.begin(KNOWN, is_new=True)
-    giver.on_failed(cut_back=True)
-    assert not giver.acceptor.votes_for(0)
-    move_slot(giver, receiver, 1)
-    assert receiver.owner.acceptor.votes_for(0)
+    source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
+    source.begin(KNOWN, is_new=True)
+    source.on_failed(cut_back=True)
+    assert not source.acceptor.votes_for(0)
+    move_slot(source, target, 1)
+    assert target.owner.acceptor.votes_for(0)
 
 
-def test_receiver_with_a_full_disk_passes_on_its_right_to_vote() -> None:
+def test_target_with_a_full_disk_passes_on_its_right_to_vote() -> None:
     first, second, third = Disk(), Disk(D), Disk()
     assert move_slot(first.owner, second, 1)
     second.owner.on_failed(cut_back=True)
@@ -104,7 +104,7 @@ def test_receiver_with_a_full_disk_passes_on_its_right_to_vote() -> None:
 
 
 def test_node_that_lost_its_votes_passes_on_no_right_to_vote() -> None:
-    giver, receiver = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
-    giver.begin(KNOWN)
-    move_slot(giver, receiver, 1)
-    assert not receiver.owner.acceptor.votes_for(0)
+    source, target = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
+    source.begin(KNOWN)
+    move_slot(source, target, 1)
+    assert not target.owner.acceptor.votes_for(0)

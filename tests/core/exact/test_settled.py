@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact.content import ENTRY, Content, ExactOperation, Result, apply, pruned
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
 
 ONE, TWO = b"1", b"22222"
 
@@ -45,4 +45,4 @@ def test_late_copy_of_an_ended_operation_is_not_done_again() -> None:
     content = pruned(content)
     assert len(content.done) == 2 * ENTRY.size
     assert apply(content, add(early[0], 5)) == (content, Result(None))
-    assert apply(content, add(late[0], 5))[1] == Result(End.DONE, 2, b"2")
+    assert apply(content, add(late[0], 5))[1] == Result(Outcome.DONE, 2, b"2")

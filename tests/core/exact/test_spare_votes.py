@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.messages.exact import Kind
-from dynamo_ray.core.messages.repair import Sealed
+from dynamo_ray.core.messages.repair import TransferCommitted
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.stage import Stage, is_last_page
 
@@ -15,31 +15,33 @@ def holders(stage: Stage) -> list[int]:
     return [at for at, node in enumerate(stage.nodes) if b"k" in node.owner.registers.maps[0]]
 
 
-def sealed() -> Stage:
+def committed() -> Stage:
     """Return a cluster in which n1 has sealed the move from n0, and n0 has not heard that yet."""
     stage = Stage(1)
     stage.put(0, b"value")
-    stage.holds = lambda source, target, message: isinstance(message, Sealed)
+    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
     stage.move(0, to=1, by=0)
     while not stage.held:
         stage.go(10)
     return stage
 
 
-def test_giver_deletes_its_registers_once_the_receiver_votes() -> None:
-    stage = sealed()
+def test_source_deletes_its_registers_once_the_target_votes() -> None:
+    stage = committed()
     stage.release()
     stage.go(2000)
     assert holders(stage) == [1] and not stage.nodes[0].owner.acceptor.spare
 
 
-@pytest.mark.parametrize("giver_restarts", [False, True])
-def test_heir_of_a_lost_receiver_gets_the_registers_of_the_giver(giver_restarts: bool) -> None:
-    stage = sealed()
+@pytest.mark.parametrize("source_restarts", [False, True])
+def test_replacement_of_a_lost_target_gets_the_registers_of_the_source(
+    source_restarts: bool,
+) -> None:
+    stage = committed()
     stage.nodes[1].stop(0)
     stage.release()
     stage.go(2000)
-    if giver_restarts:
+    if source_restarts:
         stage.lose_power(0)
     stage.replace(1, 2)
     stage.go(5000)
@@ -47,8 +49,8 @@ def test_heir_of_a_lost_receiver_gets_the_registers_of_the_giver(giver_restarts:
     assert 0 not in holders(stage)
 
 
-def test_receiver_that_lost_its_disk_gets_the_registers_again() -> None:
-    stage = sealed()
+def test_target_that_lost_its_disk_gets_the_registers_again() -> None:
+    stage = committed()
     stage.lose_disk(1)
     stage.release()
     stage.go(5000)
@@ -56,8 +58,8 @@ def test_receiver_that_lost_its_disk_gets_the_registers_again() -> None:
     assert holders(stage) == [1]
 
 
-def test_heir_of_a_lost_giver_gets_the_registers_of_the_receiver() -> None:
-    stage = sealed()
+def test_replacement_of_a_lost_source_gets_the_registers_of_the_target() -> None:
+    stage = committed()
     stage.nodes[0].stop(0)
     stage.replace(0, 2)
     stage.go(5000)
@@ -65,8 +67,8 @@ def test_heir_of_a_lost_giver_gets_the_registers_of_the_receiver() -> None:
     assert 1 not in holders(stage)
 
 
-def test_heir_waits_for_a_node_that_is_down() -> None:
-    stage = sealed()
+def test_replacement_waits_for_a_node_that_is_down() -> None:
+    stage = committed()
     stage.nodes[1].stop(0)
     stage.release()
     stage.go(2000)
@@ -79,7 +81,7 @@ def test_heir_waits_for_a_node_that_is_down() -> None:
     assert stage.get(2) == b"value"
 
 
-def test_heir_goes_on_without_a_node_that_is_down_once_it_is_replaced() -> None:
+def test_replacement_goes_on_without_a_node_that_is_down_once_it_is_replaced() -> None:
     stage = Stage(1)
     stage.nodes[2].stop(0)
     stage.lose_disk(0)
@@ -93,7 +95,7 @@ def test_heir_goes_on_without_a_node_that_is_down_once_it_is_replaced() -> None:
 
 def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
-    stage = sealed()
+    stage = committed()
     stage.release()
     stage.nodes[0].stop(0)
     stage.go(500)
@@ -106,15 +108,15 @@ def test_kept_registers_do_not_bring_back_a_key_that_was_removed_since(monkeypat
     assert stage.get(1) is None
 
 
-def test_heir_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
+def test_replacement_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 1000)
-    stage = sealed()
+    stage = committed()
     stage.release()
     stage.nodes[0].stop(0)
     stage.go(500)
     stage.do(1, Kind.DELETE)
     stage.go(4000)
-    stage.holds = lambda source, target, message: isinstance(message, Sealed)
+    stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
     stage.move(0, to=2, by=1)
     while not stage.held:
         stage.go(10)
@@ -126,7 +128,7 @@ def test_heir_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
     assert stage.get(2) is None
 
 
-def test_heir_ignores_the_outdated_registers_of_an_unfinished_move() -> None:
+def test_replacement_ignores_the_outdated_registers_of_an_unfinished_move() -> None:
     stage = Stage(1)
     stage.put(0, b"old")
     stage.holds = is_last_page

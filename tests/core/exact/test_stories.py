@@ -9,10 +9,10 @@ import pytest
 
 from dynamo_ray.core.exact import content, gc
 from dynamo_ray.core.messages.exact import (
-    End,
     Forget,
     Kind,
     Operate,
+    Outcome,
     RecoveredRegisters,
     RecoverRegisters,
     RegistersTransferred,
@@ -97,7 +97,7 @@ def damage(s: Stage) -> None:
 
 
 @story("an heir copies N - Q + 1 owners before it votes")
-def heir_of_one(s: Stage) -> None:
+def replacement_of_one(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
     s.only(3, 2)
@@ -131,7 +131,7 @@ def replaced_but_alive(s: Stage) -> None:
 
 
 @story("no two heirs begin the same line")
-def two_heirs(s: Stage) -> None:
+def two_replacements(s: Stage) -> None:
     s.only(4)
     s.replace(0, 4)
     s.go(LONG)  # n4 claims the slot, but no other node learns of that
@@ -147,7 +147,7 @@ def two_heirs(s: Stage) -> None:
 
 
 @story("an heir never begins again with a line in which it voted")
-def heir_again(s: Stage) -> None:
+def replacement_again(s: Stage) -> None:
     s.only(1, 2, 3, 4)
     s.replace(0, 3)
     s.go(LONG)
@@ -163,7 +163,7 @@ def heir_again(s: Stage) -> None:
 
 
 @story("an owner notes the heir's line on disk before it shows it anything")
-def forgotten_heir(s: Stage) -> None:
+def forgotten_replacement(s: Stage) -> None:
     s.slow_disks = {2}
     s.only(3, 1, 2)
     s.replace(0, 3)
@@ -177,7 +177,7 @@ def forgotten_heir(s: Stage) -> None:
 
 
 @story("what a giver knows of lines goes with the slot")
-def lines_travel(s: Stage) -> None:
+def acceptor_ids_travel(s: Stage) -> None:
     s.only(3, 1, 2)
     s.is_quiet = True  # the others learn of the heir only through its line
     s.replace(0, 3)
@@ -240,7 +240,7 @@ def old_copy(s: Stage) -> None:
 
 
 @story("who lacks votes hands over none")
-def heir_gives(s: Stage) -> None:
+def replacement_gives(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
     s.only(3, 4)
@@ -307,7 +307,7 @@ def counted_after_its_end(s: Stage) -> None:
 def refused_and_done(s: Stage) -> None:
     s.put(0, b"old")
     id_ = s.new_id()
-    assert s.do(0, Kind.PUT, b"x", 0, id_=id_, again=True)[0] is End.REFUSED
+    assert s.do(0, Kind.PUT, b"x", 0, id_=id_, again=True)[0] is Outcome.REFUSED
     s.do(0, Kind.DELETE)
     s.do(1, Kind.PUT, b"x", 0, id_=id_, again=True)
     s.get(0)
@@ -440,7 +440,13 @@ def test_reply_to_a_batch_has_a_result_for_each_operation() -> None:
     )
     stage.go()
     (done,) = replies
-    assert done.ends == [End.DONE, End.DONE, End.DONE, End.REFUSED, End.DONE]
+    assert done.outcomes == [
+        Outcome.DONE,
+        Outcome.DONE,
+        Outcome.DONE,
+        Outcome.REFUSED,
+        Outcome.DONE,
+    ]
     assert done.versions == [1, 1, 2, 2, 1]
     assert done.values == [b"2", None, b"5", b"5", b"x"]
     assert done.failures == ()
@@ -460,7 +466,7 @@ def test_lost_majority_blocks_a_key_until_the_loss_is_accepted() -> None:
         assert stage.nodes[number].owner.accept_loss(range(1)) == {0}
     stage.go(LONG)
     assert stage.get(0) == stage.get(1) == stage.get(2) == b"kept"
-    assert stage.put(1, b"more") == End.DONE
+    assert stage.put(1, b"more") == Outcome.DONE
 
 
 def test_accepted_loss_waits_for_an_owner_that_is_unreachable() -> None:

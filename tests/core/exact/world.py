@@ -31,17 +31,17 @@ from dynamo_ray.core.membership.membership import Slot, View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.exact import (
-    End,
     ExactDone,
     Kind,
     Operate,
+    Outcome,
     RegistersTransferred,
     TransferRegisters,
     Vote,
     Voted,
 )
 from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send, Wake
-from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history
 
@@ -169,7 +169,7 @@ class Node(Process):
 
     def on_peer(self, node: bytes, request: Any, reply: Any) -> None:
         """Handle the reply to a request, which is None after a timeout."""
-        if isinstance(request, Offer | Seal | TransferRegisters):
+        if isinstance(request, Offer | CommitTransfer | TransferRegisters):
             move = self.moves.get(request.partition)
             if move is not None:
                 move.on_reply(request, reply)
@@ -178,8 +178,8 @@ class Node(Process):
 
     def on_request(self, to: Any, message: Any, epoch: bytes, left_ms: float) -> None:
         """Handle an incoming request, or refuse it if its epoch differs (rule same-ring)."""
-        if isinstance(message, Offer | Seal | TransferRegisters):
-            self.on_handover(to, message)
+        if isinstance(message, Offer | CommitTransfer | TransferRegisters):
+            self.on_transfer(to, message)
             return
         if epoch != self.world.epoch(self.placement, message):
             self.world.answer(self, to, OTHER)
@@ -200,7 +200,7 @@ class Node(Process):
         if (
             self.placement.view.slots
             or self.placement.view.transfer_requests
-            or self.placement.view.ends
+            or self.placement.view.removals
         ):
             self.look_after_slots()
         self.later(TICK_MS, self.tick)
@@ -257,8 +257,8 @@ class Node(Process):
 
     # ---- receiving slots
 
-    def on_handover(self, to: Any, message: Any) -> None:
-        """Handle a message of an incoming slot move, as repair/receive.py does."""
+    def on_transfer(self, to: Any, message: Any) -> None:
+        """Handle a message of an incoming slot move, as repair/transfer_target.py does."""
         partition = message.partition
         session = self.sessions.get(partition)
         if partition in self.placement.owned(self.node):
@@ -273,18 +273,20 @@ class Node(Process):
         elif session is None or session[2] != message.token:
             self.world.answer(self, to, NO_OFFER)
         elif isinstance(message, TransferRegisters):
-            self.do(self.owner.on_entrust(to, message, *session[:2]))
+            self.do(self.owner.on_transfer_registers(to, message, *session[:2]))
         else:
             self.granted[partition] = session[:2]
-            self.later(self.world.disk_delay(self), self.world.answer, self, to, Sealed())
+            self.later(
+                self.world.disk_delay(self), self.world.answer, self, to, TransferCommitted()
+            )
 
 
 class Move:
-    """The giver's side of one slot move, simplified from repair/handover.py."""
+    """The giver's side of one slot move, simplified from repair/transfer_source.py."""
 
-    def __init__(self, giver: Node, partition: int, slot: int, transfer_request: Any) -> None:
-        self.giver, self.partition, self.slot, self.transfer_request = (
-            giver,
+    def __init__(self, source: Node, partition: int, slot: int, transfer_request: Any) -> None:
+        self.source, self.partition, self.slot, self.transfer_request = (
+            source,
             partition,
             slot,
             transfer_request,
@@ -292,33 +294,34 @@ class Move:
         self.token = b""
         self.gift: VoteTransfer | None = None
         self.is_closed = self.is_publishing = False
-        self.since = giver.world.now
+        self.since = source.world.now
         self.ask(Offer(partition, slot, transfer_request.generation + 1))
 
     @property
     def is_requested(self) -> bool:
         return (
-            self.giver.placement.requested(self.giver.node).get(self.slot) == self.transfer_request
+            self.source.placement.requested(self.source.node).get(self.slot)
+            == self.transfer_request
         )
 
     def ask(self, question: Any) -> None:
-        self.giver.ask(self.transfer_request.receiver, question)
+        self.source.ask(self.transfer_request.target, question)
 
     def on_reply(self, request: Any, reply: Any) -> None:
         """Handle the receiver's reply by taking the next step of the move, or by ending it."""
-        giver = self.giver
+        source = self.source
         if self.is_publishing or getattr(request, "token", self.token) != self.token:
             return
         if isinstance(reply, Offered):
             self.token = reply.token
-            page_bytes = giver.placement.config.settings.limits.batch_bytes // 4
-            self.gift = VoteTransfer(giver.owner.acceptor, self.partition, page_bytes)
+            page_bytes = source.placement.config.settings.limits.batch_bytes // 4
+            self.gift = VoteTransfer(source.owner.acceptor, self.partition, page_bytes)
             self.ask(self.gift.next(self.token, False))
         elif isinstance(reply, RegistersTransferred) and self.gift is not None:
             self.gift.on_page_reply(request, reply)
             if self.gift.is_complete:
                 self.ask(
-                    Seal(
+                    CommitTransfer(
                         self.partition, self.slot, self.transfer_request.generation + 1, self.token
                     )
                 )
@@ -326,11 +329,11 @@ class Move:
             if self.gift.is_caught_up:
                 self.close()
             self.ask(self.gift.next(self.token, self.is_closed))
-        elif isinstance(reply, Sealed):
+        elif isinstance(reply, TransferCommitted):
             self.is_publishing = True
-            giver.world.count["sealed"] += 1
-            slot = Slot(self.transfer_request.generation + 1, self.transfer_request.receiver)
-            giver.publish({self.slot: slot}, self.on_published)
+            source.world.count["sealed"] += 1
+            slot = Slot(self.transfer_request.generation + 1, self.transfer_request.target)
+            source.publish({self.slot: slot}, self.on_published)
         else:
             self.end()
 
@@ -338,7 +341,7 @@ class Move:
         """Stop voting for the partition at the giver."""
         if not self.is_closed:
             self.is_closed = True
-            self.giver.owner.acceptor.closed |= {self.partition}
+            self.source.owner.acceptor.closed |= {self.partition}
 
     def on_published(self, is_durable: bool) -> None:
         self.end()
@@ -347,9 +350,9 @@ class Move:
         """End the move after success or failure, and reopen the partition."""
         if self.gift is not None:
             self.gift.end()
-        self.giver.owner.acceptor.closed -= {self.partition}
-        if self.giver.moves.get(self.partition) is self:
-            del self.giver.moves[self.partition]
+        self.source.owner.acceptor.closed -= {self.partition}
+        if self.source.moves.get(self.partition) is self:
+            del self.source.moves[self.partition]
 
 
 class Client(Process):
@@ -443,8 +446,8 @@ class Client(Process):
                 self.is_open = bool(self.id)
             self.later(world.rng.uniform(1, 30), self.attempt)
             return
-        end = End(reply.ends[0])
-        if end is not End.DONE and self.is_open and not request.again:
+        end = Outcome(reply.outcomes[0])
+        if end is not Outcome.DONE and self.is_open and not request.again:
             self.attempt()
             return
         self.seen[self.row[0]] = reply.versions[0]
@@ -484,7 +487,7 @@ class World:
         self.count: Counter[str] = Counter()
         self.apart: frozenset[Any] = frozenset()
         self.answers = set[int]()
-        self.lines: dict[Any, list[float]] = {}  # last arrival time per connection
+        self.acceptor_ids: dict[Any, list[float]] = {}  # last arrival time per connection
         self.loss = rng.choice([0, 0, 0.03, 0.1])
         self.slow = rng.choice([0, 0.02, 0.1])
         self.disk_ms = rng.choice([0.3, 0.3, 3, 30])
@@ -537,9 +540,9 @@ class World:
     def disk_delay(self, node: Node) -> float:
         return self.disk_ms * self.rng.uniform(0.5, 2)
 
-    def note(self, line: str) -> None:
+    def note(self, acceptor_id: str) -> None:
         if self.story is not None:
-            self.story.append(f"{self.now:7.1f}  {line}")
+            self.story.append(f"{self.now:7.1f}  {acceptor_id}")
 
     def format_slots(self, slots: dict[int, Slot]) -> str:
         return ", ".join(
@@ -563,15 +566,15 @@ class World:
     def carry(self, source: Any, target: Any, what: Any, *args: Any) -> None:
         """Send one message with a random delay. If it is lost, the connection is reset."""
         rng = self.rng
-        line = self.lines.setdefault((source, target), [0.0])
+        acceptor_id = self.acceptor_ids.setdefault((source, target), [0.0])
         if (source in self.apart) != (target in self.apart) or rng.random() < self.loss:
-            self.lines[source, target] = [0.0]
+            self.acceptor_ids[source, target] = [0.0]
             return
         delay = rng.uniform(0.2, 2)
         if rng.random() < self.slow:
             delay *= rng.choice([20, 300])
-        line[0] = max(line[0] + 0.001, self.now + delay)
-        self.schedule(line[0] - self.now, target, None, what, args)
+        acceptor_id[0] = max(acceptor_id[0] + 0.001, self.now + delay)
+        self.schedule(acceptor_id[0] - self.now, target, None, what, args)
 
     def ask(
         self,
@@ -589,7 +592,7 @@ class World:
         source.later(wait, self.hang_up, source, call)
         epoch = (
             b""
-            if isinstance(message, Offer | Seal | TransferRegisters)
+            if isinstance(message, Offer | CommitTransfer | TransferRegisters)
             else self.epoch(source.placement, message)
         )
         to, target = (source, source.life, call), self.node(node)
@@ -698,7 +701,7 @@ class World:
             node.is_disk_bad = False
             if node.is_log_shut and node.is_up:
                 node.stop(0)
-            if not node.is_up and node.node not in view.ends:
+            if not node.is_up and node.node not in view.removals:
                 node.start()
 
     @property
@@ -839,16 +842,16 @@ class World:
             self.apart = frozenset()
             self.note("nobody is cut off")
 
-    def fault_handover(self) -> None:
+    def fault_transfer(self) -> None:
         """Issue a random transfer request, which may also cancel an earlier one."""
         rng, view = self.rng, self.view
         ring = self.founded.learn(view).ring
         slot = rng.randrange(len(ring.slots))
         owners = ring.owners(slot // ring.copies)
-        free = [n for n in self.nodes if n.node not in owners and n.node not in view.ends]
+        free = [n for n in self.nodes if n.node not in owners and n.node not in view.removals]
         informed = self.node(ring.slots[slot]) if rng.random() < 0.7 else rng.choice(self.nodes)
         to = rng.choice(free if free and rng.random() < 0.8 else self.nodes)
-        if informed.is_up and to.node not in view.ends:
+        if informed.is_up and to.node not in view.removals:
             self.note(f"slot {slot} should go to {to.name}, says {informed.name}")
             requested = informed.placement.with_transfer_requests([(slot, to.node)], self.unique(8))
             informed.learn(requested)
@@ -861,13 +864,13 @@ class World:
         """
         rng, view = self.rng, self.view
         owners = set(self.founded.learn(view).ring.slots)
-        free = [n for n in self.nodes if n.node not in owners and n.node not in view.ends]
+        free = [n for n in self.nodes if n.node not in owners and n.node not in view.removals]
         if not free:
             return
-        heir, before = rng.choice(free), self.node(rng.choice(sorted(owners)))
+        replacement, before = rng.choice(free), self.node(rng.choice(sorted(owners)))
         if len(self.replaced | {before.node}) > len(self.nodes) - self.copies:
             return
-        informed = heir if rng.random() < 0.7 else rng.choice(self.nodes)
+        informed = replacement if rng.random() < 0.7 else rng.choice(self.nodes)
         if not informed.is_up:
             return
         ends = rng.random() < 0.5
@@ -878,14 +881,14 @@ class World:
         elif ends and before.is_up and before is not informed:
             before.stop(0)
         state = "lives" if before.is_up else "died"
-        self.note(f"{heir.name} replaces {before.name}, which {state}, says {informed.name}")
+        self.note(f"{replacement.name} replaces {before.name}, which {state}, says {informed.name}")
         self.replaced.add(before.node)
-        informed.learn(View(ends={before.node: heir.node}))
+        informed.learn(View(removals={before.node: replacement.node}))
 
 
 FAULTS = [name[6:] for name in vars(World) if name.startswith("fault_")]
 PROFILES = [  # a few fault types per run find more bugs than all at once
-    "handover",
+    "transfer",
     "handover cut",
     "handover kill power",
     "handover replace cut",
@@ -906,14 +909,20 @@ def brief(message: Any) -> str:
     """Format a message as one short line for the event log."""
     name = type(message).__name__
     if isinstance(message, Vote):
-        asked = zip(message.keys, message.ballots, message.contents, message.lines, strict=True)
+        asked = zip(
+            message.keys, message.ballots, message.contents, message.acceptor_ids, strict=True
+        )
         rows = [
-            f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {lines(under)}"
+            f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {acceptor_ids(under)}"
             for key, b, c, under in asked
         ]
     elif isinstance(message, Voted):
-        told = zip(message.done, message.accepted, message.promised, message.lines, strict=True)
-        rows = [f"{d} has {ballot(a)} promised {ballot(p)} {lines(li)}" for d, a, p, li in told]
+        told = zip(
+            message.done, message.accepted, message.promised, message.acceptor_ids, strict=True
+        )
+        rows = [
+            f"{d} has {ballot(a)} promised {ballot(p)} {acceptor_ids(li)}" for d, a, p, li in told
+        ]
     else:
         return f"{message}"[:300]
     return f"{name} {'; '.join(rows)}"
@@ -924,10 +933,10 @@ def ballot(data: bytes) -> str:
     if not data:
         return "-"
     node = data[-4:].decode("ascii", "replace").lstrip("0") or "0"
-    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{lines(data[:-16])}"
+    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{acceptor_ids(data[:-16])}"
 
 
-def lines(data: bytes) -> str:
+def acceptor_ids(data: bytes) -> str:
     """Format the lines of a partition as comma-separated `number.id` pairs."""
     each = [data[at : at + 12] for at in range(0, len(data), 12)]
     return ",".join(f"{int.from_bytes(o[:4], 'big')}.{int.from_bytes(o[4:], 'big')}" for o in each)

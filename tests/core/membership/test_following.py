@@ -11,8 +11,8 @@ import pytest
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import (
+    LEADER_TIMEOUT_S,
     REPLACE_AFTER_S,
-    TAKEOVER_S,
     Effect,
     Follower,
     Publish,
@@ -97,7 +97,7 @@ class Model:
             for effect in self.decide():
                 self.perform(effect)
             moves = self.placement.under_way.items() if self.moves else ()
-            self.learn(View(slots={at: Slot(m.generation + 1, m.receiver) for at, m in moves}))
+            self.learn(View(slots={at: Slot(m.generation + 1, m.target) for at, m in moves}))
 
     def add(self, name: str, zone: str = "z0", cores: int = 1) -> None:
         self.machines[name] = Machine(name, zone, "", cores)
@@ -119,7 +119,7 @@ def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_r
     del model.machines["m4"]
     model.run(REPLACE_AFTER_S)
     assert model.nodes == "n1 n2 n3 n4" and "300 s to come back" in model.waiting
-    model.run(600 - REPLACE_AFTER_S - TAKEOVER_S)
+    model.run(600 - REPLACE_AFTER_S - LEADER_TIMEOUT_S)
     assert model.nodes == "n1 n2 n3" == " ".join(model.actors)
     assert not model.follower.journal.has_work and not model.waiting
     model.add("m4")
@@ -181,10 +181,10 @@ def test_second_replacement_waits_until_the_first_is_complete(report):
     model.run(REPLACE_AFTER_S + ROUND_S)
     model.reports["n10"] = report
     model.run()
-    assert len(model.placement.view.ends) == 1 and "another node is being" in model.waiting
+    assert len(model.placement.view.removals) == 1 and "another node is being" in model.waiting
     model.reports.clear()
     model.run()
-    assert len(model.placement.view.ends) == 2
+    assert len(model.placement.view.removals) == 2
 
 
 def test_nothing_is_replaced_while_w_machines_are_missing():
@@ -192,7 +192,7 @@ def test_nothing_is_replaced_while_w_machines_are_missing():
     model.lose_owner(0)
     model.lose_owner(3)
     model.run()
-    assert not model.placement.view.ends and "only copies" in model.waiting
+    assert not model.placement.view.removals and "only copies" in model.waiting
 
 
 def test_new_machine_does_not_make_up_for_a_zone_of_several_machines():
@@ -200,7 +200,7 @@ def test_new_machine_does_not_make_up_for_a_zone_of_several_machines():
     del model.machines["m4"], model.machines["m8"]
     model.add("m9")
     model.run()
-    assert not model.placement.view.ends and "all of zone z0" in model.waiting
+    assert not model.placement.view.removals and "all of zone z0" in model.waiting
 
 
 def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_complete():
@@ -211,7 +211,7 @@ def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_comp
     [unsent] = model.decide()
     journal, model.follower = model.follower.journal, Follower("c2")
     model.follower.on_journal(journal, model.now)
-    assert not model.follower.may_take_over(model.now + TAKEOVER_S, ["c1", "c2"])
+    assert not model.follower.may_take_over(model.now + LEADER_TIMEOUT_S, ["c1", "c2"])
     assert model.follower.may_take_over(model.now, ["c2"])
     model.reports["n1"] = {"doubted": 1}
     assert model.decide() == []
@@ -233,14 +233,14 @@ def test_node_that_returns_before_its_replacement_is_published_is_emptied_first(
     model.add("m3")
     model.moves, model.reports["n3"] = False, {"hints": {"n1": 1}}
     model.run()
-    assert not model.placement.view.ends and "n3 is back" in model.waiting
+    assert not model.placement.view.removals and "n3 is back" in model.waiting
     model.moves = True
     model.run()
-    assert not model.placement.view.ends and model.statuses()["n4"]["owned"] == 16
+    assert not model.placement.view.removals and model.statuses()["n4"]["owned"] == 16
     model.reports.clear()
     model.run()
     assert model.nodes == "n1 n2 n4 n5" and not model.follower.journal.has_work
-    assert isinstance(unsent, Publish) and unsent.view.ends == model.placement.view.ends
+    assert isinstance(unsent, Publish) and unsent.view.removals == model.placement.view.removals
 
 
 def test_decided_replacement_waits_while_the_node_is_heard_or_its_machine_is_back():
@@ -332,7 +332,7 @@ def test_machine_that_is_taken_before_it_is_empty_is_replaced():
     model.draining = set()
     del model.machines["m4"]
     model.run()
-    assert any(model.placement.view.ends.values())
+    assert any(model.placement.view.removals.values())
     model.moves = True
     model.run()
     assert model.nodes == "n1 n2 n3"

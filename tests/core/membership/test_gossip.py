@@ -36,7 +36,7 @@ MANY = merge_views(FOUNDED, View(slots={slot: Slot(1, A) for slot in range(300)}
 
 
 def size(view: View) -> int:
-    return len(view.records) + len(view.slots) + len(view.transfer_requests) + len(view.ends)
+    return len(view.records) + len(view.slots) + len(view.transfer_requests) + len(view.removals)
 
 
 @given(views, views)
@@ -79,7 +79,7 @@ def test_difference_of_two_views_has_all_missing_entries(knows: View, other: Vie
     [
         View(slots={7: Slot(2, B)}),
         View(transfer_requests={7: TransferRequest(1, b"stamp", B)}),
-        View(ends={B: C}),
+        View(removals={B: C}),
         View().with_records([record("b", run=2)]),
         View().with_records([record("b", weight=0.0, revision=1)]),
     ],

@@ -97,15 +97,18 @@ def test_transfer_request_for_an_earlier_generation_is_dropped() -> None:
 
 
 def test_removal_of_a_node_wins_over_its_replacement() -> None:
-    removed, replaced = View(ends={A: b""}), View(ends={A: B})
+    removed, replaced = View(removals={A: b""}), View(removals={A: B})
     assert merge_views(removed, replaced) == merge_views(replaced, removed) == removed
-    assert merge_views(replaced, View(ends={A: C})).ends == {A: B}
+    assert merge_views(replaced, View(removals={A: C})).removals == {A: B}
 
 
 def test_membership_record_of_a_replaced_node_is_dropped() -> None:
     """This holds for any incarnation and merge order. A coordinator of the same name stays."""
     there = View().with_records([record("a", 9), record("b"), record("a", role=COORDINATOR_ROLE)])
-    for view in (merge_views(there, View(ends={A: B})), merge_views(View(ends={A: B}), there)):
+    for view in (
+        merge_views(there, View(removals={A: B})),
+        merge_views(View(removals={A: B}), there),
+    ):
         assert view.nodes().keys() == {B}
         assert len(view.coordinators()) == 1
 
@@ -166,7 +169,7 @@ def test_malformed_membership_record_is_refused(bad: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("slots", "transfer_requests", "ends"),
+    ("slots", "transfer_requests", "removals"),
     [
         ([[-1, 1, A]], [], []),
         ([["1", 1, A]], [], []),
@@ -190,10 +193,10 @@ def test_malformed_membership_record_is_refused(bad: Any) -> None:
     ],
 )
 def test_malformed_slot_transfer_request_or_end_is_refused(
-    slots: Any, transfer_requests: Any, ends: Any
+    slots: Any, transfer_requests: Any, removals: Any
 ) -> None:
     with pytest.raises((ValueError, TypeError)):
-        view_from([[], slots, transfer_requests, ends])
+        view_from([[], slots, transfer_requests, removals])
 
 
 @pytest.mark.parametrize("rows", [[[], [], []], [[], [], [], [], []], 7, None])

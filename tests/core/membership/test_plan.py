@@ -30,8 +30,8 @@ def check(made: Plan) -> None:
     slots = list(made.before.slots)
     for move in made.moves:
         at = move.partition * N + move.copy
-        assert slots[at] == move.giver != move.receiver
-        slots[at] = move.receiver
+        assert slots[at] == move.source != move.target
+        slots[at] = move.target
     assert tuple(slots) == made.after.slots
     copies = made.copies()
     assert sum(before for before, _ in copies.values()) == Q * N
@@ -59,10 +59,10 @@ def test_planned_moves_are_the_difference_between_the_rings(
 
 def test_added_node_gets_its_share_and_nothing_else_moves() -> None:
     made = plan(ring(5), add=[member(6)])
-    assert {move.receiver for move in made.moves} == {member(6).node}
+    assert {move.target for move in made.moves} == {member(6).node}
     assert len(made.moves) in (Q * N // 6, Q * N // 6 + 1)
-    givers = Counter(move.giver for move in made.moves)
-    assert max(givers.values()) - min(givers.values()) <= 1
+    sources = Counter(move.source for move in made.moves)
+    assert max(sources.values()) - min(sources.values()) <= 1
 
 
 @given(st.integers(3, 9), st.integers(1, 3))
@@ -78,7 +78,7 @@ def test_rebalancing_after_a_join_makes_exactly_the_planned_moves(n: int, zones:
 def test_removed_node_gives_away_all_slots_and_little_else_moves(nodes: int) -> None:
     made = plan(ring(nodes), remove=["n2"])
     due, left = made.copies()[member(2).node]
-    given = sum(move.giver == member(2).node for move in made.moves)
+    given = sum(move.source == member(2).node for move in made.moves)
     assert (given, left) == (due, 0)
     # Extra moves are needed only if the nodes that are short of slots already own the partition.
     assert len(made.moves) <= due * 1.4
@@ -87,9 +87,7 @@ def test_removed_node_gives_away_all_slots_and_little_else_moves(nodes: int) -> 
 def test_a_replacement_gets_exactly_what_the_dead_node_had() -> None:
     before = ring(5)
     made = plan(before, replaced={"n3": member(9)})
-    assert {(move.giver, move.receiver) for move in made.moves} == {
-        (member(3).node, member(9).node)
-    }
+    assert {(move.source, move.target) for move in made.moves} == {(member(3).node, member(9).node)}
     assert made.dead == {member(3).node}
     assert made.copies()[member(9).node] == (0, made.copies()[member(3).node][0])
 

@@ -123,8 +123,8 @@ def test_grown_ring_has_few_owner_lists_and_even_first_owners(
     ring = claim(machines(3, zones), 1024)
     for size in sizes:
         before, ring = ring, reclaim(ring, machines(size, zones))
-        receivers = {b for a, b in zip(before.slots, ring.slots, strict=True) if a != b}
-        assert receivers.isdisjoint(before.slots)
+        targets = {b for a, b in zip(before.slots, ring.slots, strict=True) if a != b}
+        assert targets.isdisjoint(before.slots)
     assert len(set(map(ring.owners, range(1024)))) <= most_lists
     assert max(Counter(ring.slots[::3]).values()) <= 1.1 * 1024 / sizes[-1]
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import (
     COORDINATOR_ROLE,
-    LINE,
+    GENERATION_JUMP,
     NODE_ROLE,
     MemberRecord,
     Slot,
@@ -92,38 +92,38 @@ def test_slot_belongs_to_the_node_that_it_was_given_to() -> None:
 
 
 def test_replaced_node_leaves_its_slots_to_its_replacement() -> None:
-    ring = knowing(merge_views(joined(), View(ends={A: E}))).ring
+    ring = knowing(merge_views(joined(), View(removals={A: E}))).ring
     assert ring.slots == tuple(E if owner == A else owner for owner in RING.slots)
     assert A not in {member.node for member in ring.members}
 
 
 def test_slots_follow_a_chain_of_replacements() -> None:
-    ring = knowing(merge_views(joined("ef"), View(ends={A: E, E: F}))).ring
+    ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: F}))).ring
     assert ring.slots == tuple(F if owner == A else owner for owner in RING.slots)
 
 
 def test_slots_of_nodes_that_replace_each_other_go_to_other_nodes() -> None:
-    ring = knowing(merge_views(joined("ef"), View(ends={A: E, E: A}))).ring
+    ring = knowing(merge_views(joined("ef"), View(removals={A: E, E: A}))).ring
     assert not {A, E} & set(ring.slots)
 
 
 def test_only_slots_of_a_removed_node_get_another_owner() -> None:
-    ring = knowing(merge_views(joined("ef"), View(ends={C: NOBODY}))).ring
+    ring = knowing(merge_views(joined("ef"), View(removals={C: NOBODY}))).ring
     for slot, (before, after) in enumerate(zip(RING.slots, ring.slots, strict=True)):
         others = RING.owners(slot // RING.copies)
-        heir = D if D not in others else E  # the lowest id that is not an owner yet
-        assert after == (heir if before == C else before)
+        replacement = D if D not in others else E  # the lowest id that is not an owner yet
+        assert after == (replacement if before == C else before)
 
 
 def test_ring_after_removals_does_not_depend_on_the_order_of_joins() -> None:
-    gone = View(ends={C: NOBODY, D: NOBODY})
+    gone = View(removals={C: NOBODY, D: NOBODY})
     one = knowing(joined("e")).learn(joined("f")).learn(gone)
     other = knowing(joined("f")).learn(joined("e")).learn(gone)
     assert E in one.ring.slots and one.ring == other.ring
 
 
 def test_removals_that_leave_too_few_members_are_ignored() -> None:
-    ring = knowing(View(ends={A: NOBODY, B: NOBODY})).ring
+    ring = knowing(View(removals={A: NOBODY, B: NOBODY})).ring
     assert ring == RING
 
 
@@ -132,8 +132,8 @@ ids = letters.map(node_id)
 strangers = st.one_of(ids, st.just(b"stranger"))
 slot_numbers = st.integers(0, SLOTS + 3)
 views = st.builds(
-    lambda records, slots, transfer_requests, ends: merge_views(
-        View({}, slots, transfer_requests, ends), View().with_records(records)
+    lambda records, slots, transfer_requests, removals: merge_views(
+        View({}, slots, transfer_requests, removals), View().with_records(records)
     ),
     st.lists(st.builds(record, letters, st.just(""), st.sampled_from([0.0, 1.0])), max_size=4),
     st.dictionaries(slot_numbers, st.builds(Slot, st.integers(0, 3), strangers), max_size=12),
@@ -153,8 +153,8 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
         other = other.learn(view)
     assert one.ring == other.ring == placed(CONFIG, one.view).ring
     assert one.ring.epoch == other.ring.epoch
-    alive = {m.node for m in CONFIG.members} | set(one.view.nodes()) - one.view.ends.keys()
-    alive -= one.view.ends.keys()
+    alive = {m.node for m in CONFIG.members} | set(one.view.nodes()) - one.view.removals.keys()
+    alive -= one.view.removals.keys()
     if len(alive) >= SETTINGS.n:
         assert {member.node for member in one.ring.members} == alive
 
@@ -198,7 +198,7 @@ def test_transfer_to_an_absent_node_or_present_owner_is_not_begun() -> None:
     slot = slot_of(A)
     transfer_requests = View(transfer_requests={slot: TransferRequest(0, b"1", E)})
     assert knowing(transfer_requests).under_way == {}, "the receiver is not a known member"
-    gone = merge_views(merge_views(joined(), transfer_requests), View(ends={E: NOBODY}))
+    gone = merge_views(merge_views(joined(), transfer_requests), View(removals={E: NOBODY}))
     assert knowing(gone).under_way == {}
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
     assert (
@@ -240,12 +240,12 @@ def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
     """Otherwise, the first receiver's promise to keep the slot would block other moves."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
-    for receiver, ends in ((neighbour, {}), (E, {E: NOBODY})):
+    for target, removals in ((neighbour, {}), (E, {E: NOBODY})):
         found = knowing(
             merge_views(joined(), View(transfer_requests={slot: TransferRequest(0, b"1", E)}))
         )
         found = found.learn(
-            View(transfer_requests={slot: TransferRequest(0, b"2", receiver)}, ends=ends)
+            View(transfer_requests={slot: TransferRequest(0, b"2", target)}, removals=removals)
         )
         assert found.under_way == {} and found.cancellations(A) == {slot: Slot(1, A)}
     unknown = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", F)}))
@@ -256,54 +256,56 @@ def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
 
 
 def test_replacement_claims_its_slots_with_a_higher_generation() -> None:
-    ends = merge_views(joined("ef"), View(ends={A: E}))
+    removals = merge_views(joined("ef"), View(removals={A: E}))
     slot = slot_of(A)
-    found = knowing(merge_views(ends, View(slots={slot: Slot(3, A)})))
+    found = knowing(merge_views(removals, View(slots={slot: Slot(3, A)})))
     due = found.inherited(E)
-    assert due == {at: Slot(LINE, E) for at, owner in enumerate(RING.slots) if owner == A}
+    assert due == {
+        at: Slot(GENERATION_JUMP, E) for at, owner in enumerate(RING.slots) if owner == A
+    }
     assert found.inherited(B) == {}
     published = found.learn(View(slots=due))
     assert published.inherited(E) == due, "publishing does not change the result"
-    given_on = published.learn(View(slots={slot: Slot(LINE + 1, F)}))
+    given_on = published.learn(View(slots={slot: Slot(GENERATION_JUMP + 1, F)}))
     assert slot not in given_on.inherited(E) and slot not in given_on.inherited(F)
-    second = published.learn(View(ends={E: F})).inherited(F)
-    assert second == {at: Slot(2 * LINE, F) for at in due}
+    second = published.learn(View(removals={E: F})).inherited(F)
+    assert second == {at: Slot(2 * GENERATION_JUMP, F) for at in due}
 
 
 def test_slot_given_away_before_a_replacement_is_not_inherited() -> None:
     slot = slot_of(A)
     given = View(slots={slot: Slot(1, F)})
-    found = knowing(merge_views(joined("ef"), View(ends={A: E}))).learn(given)
+    found = knowing(merge_views(joined("ef"), View(removals={A: E}))).learn(given)
     assert found.ring.slots[slot] == F and slot not in found.inherited(E)
 
 
 def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
     """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
-    found = knowing(merge_views(joined("e"), View(ends={B: E}, slots={slot: Slot(1, F)})))
+    found = knowing(merge_views(joined("e"), View(removals={B: E}, slots={slot: Slot(1, F)})))
     instead = found.ring.slots[slot]
     assert instead != F and slot not in found.inherited(instead)
     assert found.unclaimed(instead) == {slot // SETTINGS.n}
     assert not any(found.unclaimed(other) for other in {A, C, D, E, F} - {instead})
     assert not found.learn(joined("f")).unclaimed(instead), "the owner is known now"
-    gone = found.learn(View(ends={F: NOBODY}))
+    gone = found.learn(View(removals={F: NOBODY}))
     assert not gone.unclaimed(instead) and slot in gone.inherited(gone.ring.slots[slot])
 
 
-@given(st.permutations([(1, F), (5, F), (LINE, E), (LINE, D)]))
+@given(st.permutations([(1, F), (5, F), (GENERATION_JUMP, E), (GENERATION_JUMP, D)]))
 def test_conflicting_claims_to_a_slot_resolve_alike_in_any_order(
     said: list[tuple[int, bytes]],
 ) -> None:
     """Several nodes claim one slot, for example two heirs of the same replaced node."""
     slot = slot_of(A)
-    found = knowing(merge_views(joined("ef"), View(ends={A: E})))
+    found = knowing(merge_views(joined("ef"), View(removals={A: E})))
     for generation, owner in said:
         found = found.learn(View(slots={slot: Slot(generation, owner)}))
-    assert found.view.slots[slot] == Slot(LINE, max(D, E))
+    assert found.view.slots[slot] == Slot(GENERATION_JUMP, max(D, E))
 
 
 def test_nodes_that_get_slots_of_a_removed_node_claim_them() -> None:
-    found = knowing(View(ends={A: NOBODY}))
+    found = knowing(View(removals={A: NOBODY}))
     due = [found.inherited(node) for node in (B, C, D)]
     assert sorted(slot for of in due for slot in of) == [
         slot for slot, owner in enumerate(RING.slots) if owner == A

@@ -51,6 +51,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compare,
     Compared,
     CompareSubtrees,
@@ -65,9 +66,8 @@ from dynamo_ray.core.messages.repair import (
     Reap,
     Scan,
     Scanned,
-    Seal,
-    Sealed,
     SubtreeDigests,
+    TransferCommitted,
 )
 from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
@@ -114,8 +114,8 @@ MESSAGES: list[Any] = [
     Enumerated([b"k"], [ID], [117], True),
     Offer(1, 4, 2),
     Offered(b"token"),
-    Seal(1, 4, 2, b"token"),
-    Sealed(),
+    CommitTransfer(1, 4, 2, b"token"),
+    TransferCommitted(),
     PUT,
     GET,
     PutDone([b"c", None], (Failure(1, Code.UNKNOWN, 2, 1, "why"),)),

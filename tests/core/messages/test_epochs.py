@@ -10,9 +10,17 @@ from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.epochs import ANY_EPOCH, CLOSED, OTHER_EPOCH, check_epoch, epoch_for
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
-from dynamo_ray.core.messages.repair import Compare, Confirm, Copy, Offer, Reap, Scan, Seal
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compare,
+    Confirm,
+    Copy,
+    Offer,
+    Reap,
+    Scan,
+)
 from tests.core.histories import node_id
-from tests.core.moving import CLIENT, TWO, A, B, C, World, keys, value_of
+from tests.core.transfers import CLIENT, TWO, A, B, C, World, keys, value_of
 
 MEMBERS = tuple(Member(node_id(x), x) for x in "abc")
 RING = Ring(3, 1, MEMBERS, (A, A, B))
@@ -44,7 +52,7 @@ ABOUT_0: list[Any] = [
     Scan(0, b""),
     Compare(0, b""),
     Offer(0, 0, 1),
-    Seal(0, 0, 1, b""),
+    CommitTransfer(0, 0, 1, b""),
 ]
 ABOUT_1: list[Any] = [
     fetch(1),

@@ -153,7 +153,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     ask(at, Range(b"", b"", 9))
     del at.replica.maps[0][b"002"]
     at.replica.maps[0][b"new"] = STATE
-    at.replica.key_index.mark([0, 0], [b"002", b"new"])
+    at.replica.key_index.on_changed([0, 0], [b"002", b"new"])
     at.replica.doubted = frozenset({0})
     (page,) = [page for out in woken(at, NOW + 9) for page in answers(out)]
     assert page.keys == [b"000", b"001", b"003", b"004", b"005", b"new"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.exact.ballots import Register, initial_lines, make_ballot
+from dynamo_ray.core.exact.ballots import Register, initial_acceptor_ids, make_ballot
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Member, Ring
@@ -21,7 +21,7 @@ from tests.core.histories import node_id, placement
 A = node_id("a")
 SETTINGS = Settings(n=1, r=1, w=1, partitions=1)
 RING = Ring(1, 1, (Member(A, "a"),), (A,))
-BALLOT = make_ballot(initial_lines(1), 1, A)
+BALLOT = make_ballot(initial_acceptor_ids(1), 1, A)
 HELD = Register(BALLOT, BALLOT, Content(b"value", 7).to_bytes()).to_bytes()
 DELETED = Register(BALLOT, BALLOT, Content(None, 8).to_bytes()).to_bytes()
 PROMISED = Register(BALLOT).to_bytes()

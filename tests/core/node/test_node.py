@@ -205,7 +205,7 @@ def test_transfers_yield_to_requests_for_data(
     """This holds whether the fast path or the slow path answers the request."""
     at, quiet_flags = node("written"), list[bool]()
     monkeypatch.setattr(
-        at.handover, "on_tick", lambda now, away, quiet: quiet_flags.append(quiet) or []
+        at.source, "on_tick", lambda now, away, quiet: quiet_flags.append(quiet) or []
     )
     at.on_tick(100, 0, frozenset())
     ask_it(at)

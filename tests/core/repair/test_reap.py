@@ -286,8 +286,8 @@ def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
 
 def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
     """Large live values come first in each scan, and must not use up every tick's budget."""
-    lives = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
-    held = {f"a{i:02}": state(lives) for i in range(20)}
+    dots = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
+    held = {f"a{i:02}": state(dots) for i in range(20)}
     expired = state(version(dot("b", 1), b"v" * 100)._replace(expiry_ms=5_000))
     held |= {f"b{i:02}": expired for i in range(20)}
     at = node(B, **held)
@@ -320,15 +320,15 @@ def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
 def test_old_life_of_a_key_is_not_resumed_after_a_reap() -> None:
     """A backup restores life 1, and life 2 is reaped from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
-    held = state(live, also_seen=[dot("a", 1, life=1), dot("a", 1, life=2)])
+    held = state(live, also_seen=[dot("a", 1, key_epoch=1), dot("a", 1, key_epoch=2)])
     at = node(k=held)
     # This node began both lives.
-    assert [at.replica.lives.next_life()[-1] for _ in range(2)] == [1, 2]
-    writers = writer("a", life=2)
+    assert [at.replica.dots.next_key_epoch()[-1] for _ in range(2)] == [1, 2]
+    writers = writer("a", key_epoch=2)
     reap = Reap([b"k"], [0], [digest(held)], [writers])
     at.on_request("a", reap, 0, 0, 0)
     left = at.replica.maps[0][b"k"]
-    assert at.replica.lives.next_dot(b"k", left).writer not in (writer("a"), writers)
+    assert at.replica.dots.next_dot(b"k", left).writer not in (writer("a"), writers)
 
 
 def test_many_tombstones_are_all_removed() -> None:

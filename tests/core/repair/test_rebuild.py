@@ -11,10 +11,10 @@ from dynamo_ray.core.repair.rebuild import (
     FSYNC_PROBE,
     MAX_PARALLEL,
     PAUSE_S,
-    MarkComplete,
     MergeLocally,
     Out,
     Rebuild,
+    RecordComplete,
     RequestCopy,
 )
 
@@ -52,9 +52,9 @@ class World:
             out = out[1:] + self.perform(out[0])
 
     def perform(self, effect: Out) -> list[Out]:
-        if isinstance(effect, MarkComplete):
+        if isinstance(effect, RecordComplete):
             self.doubted -= effect.partitions
-            self.rebuild.on_marked()
+            self.rebuild.on_recorded()
             return []
         if isinstance(effect, MergeLocally):
             self.taken.update(zip(effect.message.keys, effect.message.states, strict=True))
@@ -250,8 +250,8 @@ def test_partition_is_not_proved_before_merged_data_is_fsynced() -> None:
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 1.0) == []
     assert world.rebuild.on_merged(FSYNC_PROBE, False) == [], "the append failed"
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0) == [barrier]
-    assert world.rebuild.on_merged(FSYNC_PROBE, True) == [MarkComplete(ONE)]
-    world.rebuild.on_marked()  # the proof was not stored, as on a full disk
+    assert world.rebuild.on_merged(FSYNC_PROBE, True) == [RecordComplete(ONE)]
+    world.rebuild.on_recorded()  # the proof was not stored, as on a full disk
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 3.0) == [barrier]
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.repair import Seal
-from tests.core.moving import ALONE, A, B, C, World, keys, transfer_request
+from dynamo_ray.core.messages.repair import CommitTransfer
+from tests.core.transfers import ALONE, A, B, C, World, keys, transfer_request
 
 
 def published() -> World:
@@ -15,28 +15,28 @@ def published() -> World:
     return at
 
 
-def test_giver_keeps_its_copy_and_cannot_be_removed_until_the_receiver_confirms() -> None:
+def test_source_keeps_its_copy_and_cannot_be_removed_until_the_target_confirms() -> None:
     at = published()
-    at.lost = (Seal,)
+    at.lost = (CommitTransfer,)
     at.run()
     assert at.held(A) == keys(3) and at.nodes[A].strays == 1
-    assert "Merge" not in at.kinds[at.kinds.index("Seal") :]
+    assert "Merge" not in at.kinds[at.kinds.index("CommitTransfer") :]
     at.lost = ()
     at.run(3)
-    assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].handover.is_idle
+    assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_to_the_replacement_of_a_receiver_that_died_after_the_seal() -> None:
+def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_seal() -> None:
     at = published()
     at.away = frozenset({B})
     at.run()
-    at.learn(C, View(ends={B: C}))
+    at.learn(C, View(removals={B: C}))
     at.tell(A, C)
     at.run()
-    assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].handover.is_idle
+    assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_again_to_a_receiver_that_lost_its_disk_after_the_seal() -> None:
+def test_copy_goes_again_to_a_target_that_lost_its_disk_after_the_seal() -> None:
     at = published()
     at.disks[B], at.granted[B] = [{}], {}
     at.start(B)
@@ -44,7 +44,7 @@ def test_copy_goes_again_to_a_receiver_that_lost_its_disk_after_the_seal() -> No
     assert at.held(B) == keys(3) and at.held(A) == {}
 
 
-def test_giver_that_restarts_before_the_confirmation_delivers_its_copy() -> None:
+def test_source_that_restarts_before_the_confirmation_delivers_its_copy() -> None:
     at = published()
     at.disks[B], at.granted[B] = [{}], {}
     at.start(A)

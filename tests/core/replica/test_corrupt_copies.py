@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.replica.replica import CORRUPT
-from tests.core.moving import ALONE, SHARED, A, B, World, keys, transfer_request, value_of
+from tests.core.transfers import ALONE, SHARED, A, B, World, keys, transfer_request, value_of
 
 GOOD = value_of(1)
 BAD = [b"", b"nonsense", GOOD[:-1], GOOD + b"x", b"\x7f" + GOOD[1:]]

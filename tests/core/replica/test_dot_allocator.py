@@ -30,70 +30,70 @@ from tests.core.histories import (
 A1, A2 = dot("a", 1), dot("a", 2)
 
 
-def lives_of_a(run: int = 1) -> DotAllocator:
-    lives = DotAllocator(node_id("a"))
-    lives.begin(incarnation(run))
-    return lives
+def allocator_of_a(run: int = 1) -> DotAllocator:
+    dots = DotAllocator(node_id("a"))
+    dots.begin(incarnation(run))
+    return dots
 
 
 def test_held_key_continues_its_life_and_a_new_key_begins_one() -> None:
-    lives = lives_of_a()
-    assert lives.next_dot(b"x", None) == dot("a", 1, life=1)
-    assert lives.next_dot(b"y", None) == dot("a", 1, life=2)
-    held = state(version(dot("a", 1, life=1), b"v"))
-    assert lives.next_dot(b"x", held) == dot("a", 2, life=1)
+    dots = allocator_of_a()
+    assert dots.next_dot(b"x", None) == dot("a", 1, key_epoch=1)
+    assert dots.next_dot(b"y", None) == dot("a", 1, key_epoch=2)
+    held = state(version(dot("a", 1, key_epoch=1), b"v"))
+    assert dots.next_dot(b"x", held) == dot("a", 2, key_epoch=1)
 
 
 def test_key_written_only_by_another_node_begins_a_new_life() -> None:
-    assert lives_of_a().next_dot(KEY, state(version(dot("b", 4), b"v"))) == A1
+    assert allocator_of_a().next_dot(KEY, state(version(dot("b", 4), b"v"))) == A1
 
 
 def test_new_incarnation_continues_no_earlier_life() -> None:
     held = state(version(A1, b"v"))
-    assert lives_of_a(run=2).next_dot(KEY, held) == dot("a", 1, run=2)
+    assert allocator_of_a(run=2).next_dot(KEY, held) == dot("a", 1, run=2)
 
 
 def test_lives_are_begun_only_during_an_incarnation() -> None:
     node = Replica(node_id("a"), Settings(partitions=1), [{}], frozenset({0}))
     put = Mint([KEY], [0], [b"v"], [None], [bytes(16)], [0], b"")
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
-    assert not node.lives.last[0] and not node.maps[0]
+    assert not node.dots.last[0] and not node.maps[0]
     node.on_incarnation(incarnation(1))
     assert node.on_mint("to", put, 1_000) != [Reply("to", NOT_READY)]
-    node.lives.end()
+    node.dots.end()
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
 
 
 def test_life_that_returns_from_another_node_is_not_continued() -> None:
     """The node hands off a:1 and a:2 and gets only a:1 back. It must not mint a:2 again."""
-    lives = lives_of_a()
-    first = mint(None, lives.next_dot(KEY, None), None, body(b"v1")).state
-    second = mint(first, lives.next_dot(KEY, first), None, body(b"v2")).state
-    lives.forget(KEY)
-    lives.watch(KEY, None, first)
-    assert lives.next_dot(KEY, first) == dot("a", 1, life=2)
-    third = mint(first, dot("a", 1, life=2), None, body(b"v3"))
-    lives.on_minted(KEY, dot("a", 1, life=2), third.state, with_context=False)
-    assert dot("a", 1, life=2) in shown(merge(second, third.state))
-    assert lives.next_dot(KEY, third.state) == dot("a", 2, life=2)
+    dots = allocator_of_a()
+    first = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
+    second = mint(first, dots.next_dot(KEY, first), None, body(b"v2")).state
+    dots.forget(KEY)
+    dots.watch(KEY, None, first)
+    assert dots.next_dot(KEY, first) == dot("a", 1, key_epoch=2)
+    third = mint(first, dot("a", 1, key_epoch=2), None, body(b"v3"))
+    dots.on_minted(KEY, dot("a", 1, key_epoch=2), third.state, with_context=False)
+    assert dot("a", 1, key_epoch=2) in shown(merge(second, third.state))
+    assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
 
 def test_life_ends_if_a_context_brings_a_newer_life_of_its_node() -> None:
     """The node holds the key in life 1, but a reader's context has a dot of its life 2."""
-    lives = lives_of_a()
-    held = mint(None, lives.next_dot(KEY, None), None, body(b"v1")).state
-    context = seen(A1, dot("a", 1, life=2))
+    dots = allocator_of_a()
+    held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
+    context = seen(A1, dot("a", 1, key_epoch=2))
     after = mint(held, A2, context, body(b"v2"))
-    lives.on_minted(KEY, A2, after.state, with_context=True)
-    assert lives.next_dot(KEY, after.state).counter == 1
+    dots.on_minted(KEY, A2, after.state, with_context=True)
+    assert dots.next_dot(KEY, after.state).counter == 1
 
 
 def test_merge_without_dots_of_this_node_continues_its_life() -> None:
-    lives = lives_of_a()
-    held = mint(None, lives.next_dot(KEY, None), None, body(b"v1")).state
+    dots = allocator_of_a()
+    held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
     merged = merge(held, state(version(dot("b", 1), b"w")))
-    lives.watch(KEY, held, merged)
-    assert lives.next_dot(KEY, merged) == A2
+    dots.watch(KEY, held, merged)
+    assert dots.next_dot(KEY, merged) == A2
 
 
 @given(histories)

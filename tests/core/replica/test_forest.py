@@ -57,7 +57,7 @@ def test_merkle_tree_is_restored_after_a_failed_append() -> None:
 
 def test_uncompared_and_empty_partitions_have_no_merkle_tree() -> None:
     forest = MerkleForest([{b"k": STATE}, {}])
-    forest.mark([0, 1], [b"k", b"l"])
+    forest.on_changed([0, 1], [b"k", b"l"])
     forest.on_tick()
     assert not forest._trees and not forest._dirty
     assert forest.is_ready(1)
@@ -68,7 +68,7 @@ def test_marks_of_changed_keys_are_processed_at_their_limit() -> None:
     forest = MerkleForest([{b"k": STATE}])
     root(forest)
     for _ in range(MAX_DIRTY_KEYS):
-        forest.mark([0], [b"k"])
+        forest.on_changed([0], [b"k"])
     assert not forest._dirty
 
 
@@ -97,9 +97,9 @@ def test_key_that_changes_during_hashing_is_hashed_again() -> None:
     assert not forest.is_ready(0)
     for key in [b"0", b"new"]:
         held[key] = LATER
-        forest.mark([0], [key])
+        forest.on_changed([0], [key])
     del held[b"7"]
-    forest.mark([0], [b"7"])
+    forest.on_changed([0], [b"7"])
     root(forest)  # finishes the pass that was in progress
     assert root(forest) == from_scratch(held)
 
@@ -111,7 +111,7 @@ def test_ready_merkle_tree_expires_if_it_is_not_used() -> None:
     for _ in range(READY_TICKS + 5):
         forest.on_tick()
     held[b"0"] = LATER
-    forest.mark([0], [b"0"])
+    forest.on_changed([0], [b"0"])
     assert root(forest) == from_scratch(held)
 
 
@@ -127,7 +127,7 @@ def test_only_stale_buckets_are_hashed(monkeypatch: pytest.MonkeyPatch) -> None:
         return entry(key, held_state)
 
     monkeypatch.setattr(forests, "entry", seen)
-    forest.mark([0], [b"5"])
+    forest.on_changed([0], [b"5"])
     root(forest)
     assert b"5" in hashed
     assert {bucket_of(key) for key in hashed} == {bucket_of(b"5")}

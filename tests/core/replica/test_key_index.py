@@ -52,7 +52,7 @@ def test_range_matches_a_full_sort_after_any_changes(
                 maps[partition][key] = b"state of " + key
             else:
                 maps[partition].pop(key, None)
-        orders.mark(partitions, keys)
+        orders.on_changed(partitions, keys)
         if is_settled:
             orders.build_step()
         assert orders.ranged(prefix, after, most) == sorted_anew(maps, prefix, after, most)
@@ -79,7 +79,7 @@ def test_range_matches_a_full_sort_while_thousands_of_keys_change(
                     key = held.pop(0 if in_turn else rng.randrange(len(held)))
                     del maps[0][key]
                 new.append(key)
-            orders.mark([0] * len(new), new)
+            orders.on_changed([0] * len(new), new)
             new.clear()
             prefix, after = b"%d" % rng.randrange(10), b"%09d" % rng.randrange(10**9)
             wanted = sorted_anew(maps, b"", after, 700)
@@ -170,7 +170,7 @@ def test_keys_added_after_a_sort_are_found(kind: Callable[[], dict[bytes, bytes]
     for part in range(3):
         new = {b"%04d" % ((part + 3 * n) * 7 % 3000): b"" for n in range(1000)}
         maps[0].update(new)
-        orders.mark([0] * len(new), list(new))
+        orders.on_changed([0] * len(new), list(new))
         for prefix, after in ((b"12", b""), (b"12", b"1250"), (b"0", b"0007"), (b"", b"2990")):
             wanted = sorted_anew(maps, prefix, after, 50)[0]
             assert orders.keys_after(0, after, 50, prefix) == wanted

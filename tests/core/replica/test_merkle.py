@@ -70,7 +70,7 @@ def test_incremental_tree_equals_a_tree_built_from_scratch(
             held.pop(key, None)
         else:
             held[key] = new
-        forest.mark([0], [key])
+        forest.on_changed([0], [key])
         if i % often == 0:
             assert root(forest) == from_scratch(held)
     assert root(forest) == from_scratch(held)
@@ -103,7 +103,7 @@ def test_empty_partition_has_a_root_of_zeros() -> None:
     forest = MerkleForest([held])
     assert root(forest) != EMPTY_DIGEST
     del held[b"k"]
-    forest.mark([0], [b"k"])
+    forest.on_changed([0], [b"k"])
     assert root(forest) == EMPTY_DIGEST
 
 

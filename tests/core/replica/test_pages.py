@@ -45,7 +45,7 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
             of_partition.update(dict.fromkeys(come, HELD))
             for key in go:
                 of_partition.pop(key, None)
-            reading.key_index.mark([0] * (len(come) + len(go)), [*come, *go])
+            reading.key_index.on_changed([0] * (len(come) + len(go)), [*come, *go])
             # Keys added after this page must appear on a later one, as this may be their only copy.
             due |= {key for key in come - go if key > after}
     assert len(set(read)) == len(read)
@@ -71,5 +71,5 @@ def test_abandoned_paged_read_hides_no_key_from_the_next_read() -> None:
     page_of(reading, "co", Copy(0, b""), 1 << 20)
     held.clear()
     held[b"after"] = HELD
-    orders.mark([0] * 301, [*(b"%03d" % i for i in range(300)), b"after"])
+    orders.on_changed([0] * 301, [*(b"%03d" % i for i in range(300)), b"after"])
     assert page_of(reading, "co", Copy(0, b"150"), 1 << 20).message.keys == [b"after"]

@@ -473,7 +473,7 @@ def test_key_put_again_after_hint_delivery_begins_a_new_life() -> None:
     node.on_tick(NOW, frozenset())
     delivered(node, B)
     again = put(node, b"k", b"v3", hint_for=B, partition=FOREIGN, put_id=b"3")
-    assert shown(merge(home, again)) == {dot("a", 2): b"v2", dot("a", 1, life=2): b"v3"}
+    assert shown(merge(home, again)) == {dot("a", 2): b"v2", dot("a", 1, key_epoch=2): b"v3"}
 
 
 # Random events at three nodes: no acknowledged write is lost, and no dot is minted twice.
@@ -521,9 +521,9 @@ class Three:
         self.contexts.append(answer.contexts[0])
         self.waiting[name].append((effects[-1].after, held))
 
-    def sync(self, giver: str, taker: str) -> None:
-        held = self.nodes[giver].maps[OWNED].get(b"k")
-        if held is not None and not self.nodes[giver].queue.pending_at([b"k"]):
+    def sync(self, source: str, taker: str) -> None:
+        held = self.nodes[source].maps[OWNED].get(b"k")
+        if held is not None and not self.nodes[source].queue.pending_at([b"k"]):
             self.nodes[taker].on_merge("co", merge_of(b"k", held))
             self.persist(taker)
 

@@ -49,11 +49,11 @@ def test_owner_that_lacks_votes_never_counts_toward_the_majority() -> None:
 
 def test_exact_keys_are_lost_if_a_majority_lacks_votes() -> None:
     listing = ExactListing(OWNERS, b"e", may_wait=False)
-    heir = page(complete=False)
-    assert listing.on_pages({A: page(b"k"), B: heir, C: heir}) == [
+    replacement = page(complete=False)
+    assert listing.on_pages({A: page(b"k"), B: replacement, C: replacement}) == [
         TooFewOwners([B, C], is_lost=True)
     ]
-    assert listing.on_pages({A: None, B: heir, C: page(b"k")}) == [
+    assert listing.on_pages({A: None, B: replacement, C: page(b"k")}) == [
         TooFewOwners([A, B], is_lost=False)
     ]
 

@@ -41,7 +41,7 @@ def page(held: Held, after: bytes, size: int, complete: bool = True) -> Page:
     return Page(keys, [held[key] for key in keys], len(keys) < size, complete)
 
 
-def sweep(
+def scan(
     stand_ins: list[bytes],
     owners: list[bytes],
     answer: Callable[[RequestPage], Page | EpochMismatch | None],
@@ -73,7 +73,7 @@ def test_sweep_returns_each_key_once_with_its_merged_state() -> None:
         b"a": {b"k1": state(1), b"k2": state(1, 2), b"k3": state(1)},
         b"b": {b"k1": state(1), b"k2": state(1, 1), b"k4": state(2)},
     }
-    found, swept = sweep([b"s"], [b"a", b"b"], lambda ask: page(nodes[ask.node], ask.after, 2))
+    found, swept = scan([b"s"], [b"a", b"b"], lambda ask: page(nodes[ask.node], ask.after, 2))
     assert found == {
         b"k1": state(1),
         b"k2": state(1, 2),
@@ -94,7 +94,7 @@ def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
             return None
         return page(nodes[ask.node], ask.after, 2, complete=ask.node != b"c")
 
-    found, swept = sweep([b"s"], [b"a", b"b", b"c"], answer)
+    found, swept = scan([b"s"], [b"a", b"b", b"c"], answer)
     assert found == nodes[b"c"]
     assert swept == ScanDone(frozenset({b"a", b"b", b"c"}))
     assert sum(ask.node == b"a" for ask in asked) == 1, "an unresponsive node is asked only once"
@@ -102,17 +102,17 @@ def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
 
 def test_node_with_any_incomplete_page_is_reported_missing() -> None:
     held = {b"%d" % i: state(1) for i in range(5)}
-    _, swept = sweep([], [b"a"], lambda ask: page(held, ask.after, 2, complete=bool(ask.after)))
+    _, swept = scan([], [b"a"], lambda ask: page(held, ask.after, 2, complete=bool(ask.after)))
     assert swept == ScanDone(frozenset({b"a"}))
 
 
 @pytest.mark.parametrize("stand_ins", [[], [b"s"]])
 def test_sweep_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) -> None:
-    assert sweep(stand_ins, [b"a"], lambda ask: None) == (
+    assert scan(stand_ins, [b"a"], lambda ask: None) == (
         {},
         ScanDone(frozenset({b"a", *stand_ins})),
     )
-    assert sweep([], [], lambda ask: None) == ({}, ScanDone(frozenset()))
+    assert scan([], [], lambda ask: None) == ({}, ScanDone(frozenset()))
 
 
 KEYS = st.binary(min_size=1, max_size=2)
@@ -140,7 +140,7 @@ def test_key_delivered_to_its_owner_during_a_sweep_is_found(kept: dict[bytes, in
                 nodes[owner][key] = merge(nodes[owner].get(key, home), home)
         return page(nodes[ask.node], ask.after, data.draw(st.integers(1, 3)))
 
-    found, swept = sweep([b"s", b"t"], [b"a", b"b"], answer)
+    found, swept = scan([b"s", b"t"], [b"a", b"b"], answer)
     assert found == wanted and not swept.missing
 
 
@@ -185,9 +185,9 @@ class Moving:
         what, owners = self.rng.randint(0, 5), self.rings[-1]
         if what == 0 and len(self.rings) < 5:
             slot = self.rng.randint(0, 1)
-            receiver = self.rng.choice([node for node in self.nodes if node not in owners])
-            self.give(owners[slot], receiver)
-            moved = [receiver if at == slot else node for at, node in enumerate(owners)]
+            target = self.rng.choice([node for node in self.nodes if node not in owners])
+            self.give(owners[slot], target)
+            moved = [target if at == slot else node for at, node in enumerate(owners)]
             self.rings.append(moved)
             self.told[owners[slot]] = len(self.rings) - 1
         elif what == 1 and self.hints:
@@ -202,10 +202,10 @@ class Moving:
                     for key in held.keys() - kept:
                         del held[key]
 
-    def give(self, giver: bytes, receiver: bytes, keys: list[bytes] | None = None) -> None:
-        to = self.nodes[receiver]
-        for key in self.nodes[giver] if keys is None else keys:
-            one = self.nodes[giver].get(key)
+    def give(self, source: bytes, target: bytes, keys: list[bytes] | None = None) -> None:
+        to = self.nodes[target]
+        for key in self.nodes[source] if keys is None else keys:
+            one = self.nodes[source].get(key)
             if one is not None:
                 to[key] = merge(to.get(key, one), one)
 
@@ -231,7 +231,7 @@ class Moving:
 def test_partition_that_changes_hands_during_a_sweep_is_read_whole(seed: int) -> None:
     moving = Moving(Random(seed))
     wanted = moving.held()
-    found, swept = sweep([b"c", b"d"], [b"a", b"b"], moving.answer, moving.learn, b"ab")
+    found, swept = scan([b"c", b"d"], [b"a", b"b"], moving.answer, moving.learn, b"ab")
     assert found.keys() == wanted.keys() and not swept.missing
     assert all(merge(found[key], one) == found[key] for key, one in wanted.items())
 
@@ -246,7 +246,7 @@ def test_sweep_resumes_after_the_last_found_key_if_owners_change() -> None:
             return EpochMismatch()
         return page(held, ask.after, 3) if ask.node in (b"a", b"d") else None
 
-    found, swept = sweep([b"d"], [b"a"], answer, lambda learn: ([b"e"], [b"d"], b"new"), b"old")
+    found, swept = scan([b"d"], [b"a"], answer, lambda learn: ([b"e"], [b"d"], b"new"), b"old")
     assert found == held
     assert asked[-3:] == [
         RequestPage(b"e", b"2"),
@@ -270,7 +270,7 @@ def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
         asked.append(ask)
         return EpochMismatch() if ask.node == b"b" else page(held, ask.after, 9)
 
-    found, swept = sweep([b"s"], [b"a", b"b"], answer, learn, b"x")
+    found, swept = scan([b"s"], [b"a", b"b"], answer, learn, b"x")
     assert found == held and swept.missing == {b"b"}
     assert pauses == [0.0] + [PAUSE_S] * (TRIES - 1)
     assert [ask.node for ask in asked[:3]] == [b"s", b"a", b"b"]
@@ -283,5 +283,5 @@ def test_stand_in_that_refuses_once_is_asked_again() -> None:
     def answer(ask: RequestPage) -> Page | EpochMismatch:
         return answers.pop(0) if ask.node == b"s" else page({}, b"", 9)
 
-    found, _ = sweep([b"s"], [b"a"], answer, lambda learn: ([b"s"], [b"a"], b""))
+    found, _ = scan([b"s"], [b"a"], answer, lambda learn: ([b"s"], [b"a"], b""))
     assert found.keys() == {b"k"}

@@ -29,7 +29,7 @@ def test_empty_clock_and_zero_counter_cover_no_event() -> None:
 
 
 def test_two_lives_of_one_node_are_two_writers() -> None:
-    assert not clock({writer("a", life=1): 9}).covers(dot("a", 1, life=2))
+    assert not clock({writer("a", key_epoch=1): 9}).covers(dot("a", 1, key_epoch=2))
 
 
 def test_writer_id_has_30_bytes_with_node_incarnation_and_life() -> None:
@@ -45,7 +45,7 @@ def test_clock_is_formatted_as_readable_text() -> None:
     assert text == "{" + writer_text(A) + ":..2 " + writer_text(B) + ":3}"
 
 
-dots = st.builds(Dot, st.sampled_from([A, B, writer("a", life=2)]), st.integers(1, 6))
+dots = st.builds(Dot, st.sampled_from([A, B, writer("a", key_epoch=2)]), st.integers(1, 6))
 dot_sets = st.frozensets(dots)
 
 
@@ -67,7 +67,7 @@ def test_join_is_commutative_associative_and_idempotent(
 @given(dot_sets, dot_sets)
 def test_clock_behaves_like_a_set_of_events(x: frozenset[Dot], y: frozenset[Dot]) -> None:
     a, b = clock_from(x), clock_from(y)
-    universe = [Dot(w, n) for w in (A, B, writer("a", life=2)) for n in range(1, 8)]
+    universe = [Dot(w, n) for w in (A, B, writer("a", key_epoch=2)) for n in range(1, 8)]
     assert {d for d in universe if a.covers(d)} == x
     assert {d for d in universe if join(a, b).covers(d)} == x | y
     assert a.includes(b) == (y <= x)

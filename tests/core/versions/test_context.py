@@ -15,12 +15,12 @@ SEEN = seen(dot("a", 1), dot("b", 3))
 
 
 def test_a_token_opens_for_the_key_it_was_sealed_for() -> None:
-    assert KEYS.open(b"cart", KEYS.seal(b"cart", SEEN)) == SEEN
-    assert KEYS.open(b"cart", KEYS.seal(b"cart", EMPTY_CLOCK)) == EMPTY_CLOCK
+    assert KEYS.open(b"cart", KEYS.token(b"cart", SEEN)) == SEEN
+    assert KEYS.open(b"cart", KEYS.token(b"cart", EMPTY_CLOCK)) == EMPTY_CLOCK
 
 
 def test_a_token_of_another_key_cluster_or_secret_does_not_open() -> None:
-    token = KEYS.seal(b"cart", SEEN)
+    token = KEYS.token(b"cart", SEEN)
     assert KEYS.open(b"art", token) is None
     assert ContextKeys(b"d" * 16, [OLD]).open(b"cart", token) is None
     assert ContextKeys(CLUSTER, [NEW]).open(b"cart", token) is None
@@ -28,14 +28,14 @@ def test_a_token_of_another_key_cluster_or_secret_does_not_open() -> None:
 
 def test_bytes_moved_from_clock_to_key_invalidate_the_token() -> None:
     """The MAC covers the key's length, which fixes the boundary between key and clock."""
-    token = KEYS.seal(b"k", SEEN)
+    token = KEYS.token(b"k", SEEN)
     moved = token[:CLOCK_AT] + SEEN[1:]
     assert KEYS.open(b"k" + SEEN[:1], moved) is None
 
 
 def test_old_and_new_secret_both_open_tokens_during_rotation() -> None:
     before, during, after = KEYS, ContextKeys(CLUSTER, [NEW, OLD]), ContextKeys(CLUSTER, [NEW])
-    old, new = before.seal(b"k", SEEN), during.seal(b"k", SEEN)
+    old, new = before.token(b"k", SEEN), during.token(b"k", SEEN)
     assert during.open(b"k", old) == during.open(b"k", new) == SEEN
     assert after.open(b"k", new) == SEEN
     assert after.open(b"k", old) is None
@@ -44,7 +44,7 @@ def test_old_and_new_secret_both_open_tokens_during_rotation() -> None:
 
 @given(st.binary(min_size=1, max_size=20), st.integers(1, 255))
 def test_a_token_altered_in_any_byte_does_not_open(key: bytes, mask: int) -> None:
-    token = KEYS.seal(key, SEEN)
+    token = KEYS.token(key, SEEN)
     for at in range(len(token)):
         altered = token[:at] + bytes([token[at] ^ mask]) + token[at + 1 :]
         assert KEYS.open(key, altered) is None

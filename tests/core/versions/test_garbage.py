@@ -65,7 +65,7 @@ def test_concatenated_writer_ids_are_split() -> None:
     assert writers_in(b"") == []
 
 
-_dots = st.builds(dot, st.sampled_from("abc"), st.integers(1, 6), life=st.integers(1, 2))
+_dots = st.builds(dot, st.sampled_from("abc"), st.integers(1, 6), key_epoch=st.integers(1, 2))
 
 
 @given(st.sets(_dots, min_size=1, max_size=5), st.sets(_dots, max_size=8), st.data())

@@ -74,7 +74,7 @@ def test_write_after_a_lost_clock_survives_only_with_new_writer_id() -> None:
     everywhere = state(version(dot("a", 3), b"v3"), also_seen=[dot("a", 1), dot("a", 2)])
     reused = state(version(dot("a", 1), b"v4"))
     assert shown(merge(everywhere, reused)) == {dot("a", 3): b"v3"}  # v4 is lost
-    for fresh in (dot("a", 1, run=2), dot("a", 1, life=2)):
+    for fresh in (dot("a", 1, run=2), dot("a", 1, key_epoch=2)):
         kept = merge(everywhere, state(version(fresh, b"v4")))
         assert shown(kept) == {dot("a", 3): b"v3", fresh: b"v4"}
 
@@ -82,8 +82,11 @@ def test_write_after_a_lost_clock_survives_only_with_new_writer_id() -> None:
 def test_recreated_key_survives_a_late_tombstone() -> None:
     """A key is reaped and written again. Then a stand-in delivers the old tombstone."""
     tombstone = state(version(dot("a", 4), None), also_seen=[dot("a", n) for n in (1, 2, 3)])
-    recreated = state(version(dot("a", 1, life=2), b"new"))
-    assert shown(merge(recreated, tombstone)) == {dot("a", 4): b"", dot("a", 1, life=2): b"new"}
+    recreated = state(version(dot("a", 1, key_epoch=2), b"new"))
+    assert shown(merge(recreated, tombstone)) == {
+        dot("a", 4): b"",
+        dot("a", 1, key_epoch=2): b"new",
+    }
 
 
 def test_purged_version_wins_over_the_same_version_with_its_value() -> None:

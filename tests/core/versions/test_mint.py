@@ -201,9 +201,9 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
 def test_own_dot_is_the_last_of_the_newest_life() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
-        version(dot("a", 1, life=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]
+        version(dot("a", 1, key_epoch=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]
     )
-    assert own_dot(held, prefix) == dot("a", 1, life=2)
+    assert own_dot(held, prefix) == dot("a", 1, key_epoch=2)
     assert own_dot(state(version(A2, b"v"), also_seen=[A1]), prefix) == A2
     assert own_dot(state(version(B1, b"v")), prefix) is None
     assert own_dot(state(version(B1, prefix + b" in a value")), prefix) is None

@@ -49,7 +49,7 @@ def values(node):
 def traces(node):
     """Count the entries that a node keeps for exact keys, in all its tables."""
     owner = node.node.exact
-    tables = owner.acceptor.first_seen, owner.registers.changed, owner._remover._running
+    tables = owner.acceptor.ttl_started_at, owner.registers.changed, owner._remover._running
     return registers(node) + owner.tracked_keys + sum(map(len, tables))
 
 
@@ -180,7 +180,7 @@ def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
     run(story())
 
 
-def test_moved_keys_leave_the_giver_and_expire_at_the_receiver(tmp_path: Path) -> None:
+def test_moved_keys_leave_the_source_and_expire_at_the_target(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
@@ -263,9 +263,9 @@ def test_register_with_only_a_promise_is_removed_and_the_promise_kept(tmp_path: 
             await (await cluster.connect()).exact.get("key")
             node = cluster.nodes["n1"]
             acceptor = node.node.exact.acceptor
-            lines = acceptor.memory(0).lines
-            ballot = node.node.exact._proposer.next_ballot(lines)
-            prepare = Vote([b"key"], [0], [lines], [ballot], [None], [b""], [b""])
+            acceptor_ids = acceptor.meta(0).acceptor_ids
+            ballot = node.node.exact._proposer.next_ballot(acceptor_ids)
+            prepare = Vote([b"key"], [0], [acceptor_ids], [ballot], [None], [b""], [b""])
             node.perform(node.node.exact.on_request(None, prepare, 0, 0)[:1])
             await asyncio.sleep(RETENTION_S - 0.2)
             assert registers(node) == 1

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.core.messages.exact import ClientExact, End, Kind
+from dynamo_ray.core.messages.exact import ClientExact, Kind, Outcome
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.process import runtime
@@ -20,14 +20,14 @@ SETTINGS = Settings(partitions=2)
 TTL_S = 20
 
 
-async def set_punctual(cluster: Loopback, key: bytes, ttl_ms: int) -> None:
+async def set_without_margin(cluster: Loopback, key: bytes, ttl_ms: int) -> None:
     """Write a value with a punctual lifetime, as the Redis server in a coordinator does."""
     id_ = runtime.wall_ms().to_bytes(8, "big") + os.urandom(8)
     request = ClientExact([key], [Kind.SET], [b"value"], [None], [ttl_ms], [id_])
     done = asyncio.get_running_loop().create_future()
     cluster.coordinators["c1"].ask(request, runtime.monotonic() + 5, done.set_result)
     reply = await done
-    assert list(reply.ends) == [End.DONE] and not reply.failures
+    assert list(reply.outcomes) == [Outcome.DONE] and not reply.failures
 
 
 async def nothing(cluster: Loopback) -> None:
@@ -66,7 +66,7 @@ def test_punctual_value_ends_on_time_and_a_lease_is_timed_from_zero(tmp_path: Pa
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()
-            await set_punctual(cluster, b"punctual", 1000 * TTL_S)
+            await set_without_margin(cluster, b"punctual", 1000 * TTL_S)
             await exact.put("lease", b"mine", ttl_s=TTL_S)
             await asyncio.sleep(5)
             timed_from = began if event is nothing else runtime.monotonic()
@@ -85,7 +85,7 @@ def test_system_clock_that_jumps_ahead_does_not_shorten_a_lease(tmp_path: Path, 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()
-            await set_punctual(cluster, b"punctual", 1000 * TTL_S)
+            await set_without_margin(cluster, b"punctual", 1000 * TTL_S)
             await exact.put("lease", b"mine", ttl_s=TTL_S)
             asyncio.get_running_loop().wall_offset_s += 3600
             await event(cluster)
@@ -102,7 +102,7 @@ def test_lifetime_over_100_years_survives_backup_and_restore(tmp_path: Path) -> 
     async def story() -> None:
         async with Loopback(tmp_path / "old", nodes=3, settings=SETTINGS) as cluster:
             for key, ttl_ms in ttls_ms.items():
-                await set_punctual(cluster, key, ttl_ms)
+                await set_without_margin(cluster, key, ttl_ms)
             backup = await back_up(cluster, await cluster.connect(), tmp_path / "backups")
         async with Loopback(tmp_path / "new", nodes=3, settings=SETTINGS) as cluster:
             assert (await restored(cluster, backup)).written == 2

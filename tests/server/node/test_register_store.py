@@ -14,8 +14,8 @@ import pytest
 
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
-from dynamo_ray.core.exact.ballots import initial_lines
-from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_held
+from dynamo_ray.core.exact.ballots import initial_acceptor_ids
+from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_voting_as
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
@@ -33,7 +33,7 @@ from tests.support.loopback import Gate, Loopback, run, run_for_real, until
 
 Q = 4
 EVERY = frozenset(range(Q))
-BEGUN = PartitionMeta(initial_lines(3), encode_held(0, 0, bytes(12)))
+BEGUN = PartitionMeta(initial_acceptor_ids(3), encode_voting_as(0, 0, bytes(12)))
 FORMAT1 = Path(__file__).parents[2] / "stored" / "format1" / "data"
 
 
@@ -513,7 +513,7 @@ def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None
         store = home.start()
         assert store.doubted == {1} and store.maps[2][b"key"] == b"\0 another one"
         assert store.maps[2][META_KEY] == BEGUN.to_bytes()
-        assert store.maps[1][META_KEY] == BEGUN._replace(held=b"").to_bytes(), (
+        assert store.maps[1][META_KEY] == BEGUN._replace(voting_as=b"").to_bytes(), (
             "votes should be lost"
         )
         await store.close()

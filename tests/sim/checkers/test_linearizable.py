@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dynamo_ray.core.messages.exact import IF_PRESENT, End, Kind
+from dynamo_ray.core.messages.exact import IF_PRESENT, Kind, Outcome
 from dynamo_ray.sim.checkers.linearizable import (
     Finding,
     NoResult,
@@ -23,7 +23,7 @@ from dynamo_ray.sim.checkers.linearizable import (
 )
 
 RIGHT, WRONG = Finding.LINEARIZABLE, Finding.WRONG
-DONE, REFUSED, NO_NUMBER = End.DONE, End.REFUSED, End.NO_NUMBER
+DONE, REFUSED, NO_NUMBER = Outcome.DONE, Outcome.REFUSED, Outcome.NO_NUMBER
 UNKNOWN, IN_TIME, NOT_DONE = NoResult.UNKNOWN, NoResult.IN_TIME, NoResult.NOT_DONE
 
 

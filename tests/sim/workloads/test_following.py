@@ -48,7 +48,11 @@ def started(seed: int = 1, **changes: Any) -> Iterator[FollowingRun]:
 
 
 def replaced(run: FollowingRun) -> list[str]:
-    return [run.cluster.directory[node].name for node, heir in run.ray.ends.items() if heir]
+    return [
+        run.cluster.directory[node].name
+        for node, replacement in run.ray.removals.items()
+        if replacement
+    ]
 
 
 def follow_under_load(run: FollowingRun) -> None:
@@ -85,7 +89,7 @@ def test_new_machine_gets_slots_while_a_disk_is_full():
         full = run.cluster.node("n1")
         full.computer.disk.room, full.was_full = 0, True
         run.work()
-        assert not full.replica.lives.begun
+        assert not full.replica.dots.begun
         run.ray.add("")
         run.world.run(5)
         assert run.cluster.node("n4").replica.owned and not full.placement.under_way
@@ -109,7 +113,7 @@ def test_machine_is_drained_while_a_new_one_gets_its_share():
         run.ray.add("")
         run.after(0, stall_moves_and_drain)
         follow_under_load(run)
-        assert heal and run.ray.ends == {run.cluster.node("n4").id: b""}
+        assert heal and run.ray.removals == {run.cluster.node("n4").id: b""}
 
 
 def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
@@ -117,7 +121,7 @@ def test_new_machine_takes_over_from_the_only_machine_of_a_zone():
         run.after(1, lambda: run.ray.power_off("m3"))
         run.after(2, lambda: run.ray.add("z2"))
         follow_under_load(run)
-        assert run.ray.ends == {run.cluster.node("n3").id: run.cluster.node("n4").id}
+        assert run.ray.removals == {run.cluster.node("n3").id: run.cluster.node("n4").id}
 
 
 def test_leaders_machine_is_cut_off_replaced_without_a_spare_and_returns():
@@ -164,7 +168,7 @@ def test_draining_machine_is_emptied_and_not_replaced():
     with started(operations=10) as run:
         run.after(1, lambda: run.ray.draining.add("m4"))
         follow_under_load(run)
-        assert run.ray.ends == {run.cluster.node("n4").id: b""}
+        assert run.ray.removals == {run.cluster.node("n4").id: b""}
 
 
 @pytest.mark.slow
@@ -195,13 +199,13 @@ def test_node_returns_between_the_decision_and_its_publication(then, seed, monke
         unsent: list[Any] = []
 
         def hold_back(*call: Any) -> None:
-            if isinstance(call[1], Publish) and call[1].view.ends and not old.up:
+            if isinstance(call[1], Publish) and call[1].view.removals and not old.up:
                 unsent.append(call)
                 ray.power_on("m4")
                 return
             perform(*call)
             if isinstance(call[1], Publish):
-                assert not ray.ends
+                assert not ray.removals
                 monkeypatch.undo()
                 if then == "late publish":
                     run.world.after(0.004 * 3**seed, None, perform, *unsent[0])
@@ -229,7 +233,7 @@ def test_machine_is_drained_while_a_decided_replacement_is_held_back(seed, monke
         monkeypatch.setattr(_Round, "_prepare_replacement", hold_back)
         run.ray.power_off("m5")
         follow_under_load(run)
-        assert replaced(run) == ["n5"] and run.ray.ends[drained.id] == b""
+        assert replaced(run) == ["n5"] and run.ray.removals[drained.id] == b""
 
 
 # ---- guards: situations in which one safeguard alone prevents a replacement

@@ -9,7 +9,7 @@ import pytest
 from dynamo_ray.core.client.waits import Waits
 from dynamo_ray.core.coordination.watches import CoordinatorWatches
 from dynamo_ray.core.exact.watches import OwnerWatches
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.process import runtime
 from dynamo_ray.sim.checkers.linearizable import Finding, Operation, check_history
 from dynamo_ray.sim.plan import Plan
@@ -54,9 +54,9 @@ def test_checker_knows_renewals():
     def finding(*operations):
         return check_history(operations).finding
 
-    put = Operation("a", Kind.PUT, 0, 1, b"v", ttl=10, end=End.DONE, version=1)
-    renewal = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=End.DONE, version=2)
-    gone = Operation("b", Kind.GET, 50, 51, end=End.DONE, version=0)
-    refused = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=End.REFUSED, version=0)
+    put = Operation("a", Kind.PUT, 0, 1, b"v", ttl=10, end=Outcome.DONE, version=1)
+    renewal = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=Outcome.DONE, version=2)
+    gone = Operation("b", Kind.GET, 50, 51, end=Outcome.DONE, version=0)
+    refused = Operation("a", Kind.RENEW, 2, 3, ttl=100, end=Outcome.REFUSED, version=0)
     assert finding(put, renewal) is finding(put, gone) is finding(refused) is Finding.LINEARIZABLE
     assert finding(put, renewal, gone) is finding(renewal) is finding(put, refused) is Finding.WRONG

@@ -12,7 +12,7 @@ from collections import defaultdict
 from itertools import count
 from typing import Any
 
-from dynamo_ray.core.messages.exact import End, Kind
+from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.errors import (
     ClosedError,
     ConditionFailedError,
@@ -98,11 +98,11 @@ class ExactRecorder:
                 await keys.delete(key, **_when(condition))
             else:
                 result = {"shown": b"%d" % await keys.add(key, 1)}
-            result["end"] = End.DONE
+            result["end"] = Outcome.DONE
         except ConditionFailedError as error:
-            result = {"end": End.REFUSED, "version": error.version, "shown": error.value}
+            result = {"end": Outcome.REFUSED, "version": error.version, "shown": error.value}
         except NotANumberError as error:
-            result = {"end": End.NO_NUMBER, "version": error.version, "shown": error.value}
+            result = {"end": Outcome.NO_NUMBER, "version": error.version, "shown": error.value}
         except DynamoError as error:
             is_open = isinstance(error, OperationTimeoutError) and error.maybe_applied
             is_open = is_open or isinstance(error, ClosedError)

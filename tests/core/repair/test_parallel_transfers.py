@@ -13,20 +13,20 @@ import pytest
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Compare,
     Compared,
     Enumerate,
     Offer,
     Offered,
-    Seal,
-    Sealed,
+    TransferCommitted,
 )
 from dynamo_ray.core.versions.version import siblings
-from tests.core.moving import CLIENT, MEMBERS, World
+from tests.core.transfers import CLIENT, MEMBERS, World
 
 NODES = tuple(member.node for member in MEMBERS)
-ASKED = Offer, Compare, Enumerate, Merge, Seal
-ANSWERED = Offered, Compared, Merged, Sealed
+ASKED = Offer, Compare, Enumerate, Merge, CommitTransfer
+ANSWERED = Offered, Compared, Merged, TransferCommitted
 KEYS = 20
 
 

@@ -8,10 +8,16 @@ import pytest
 
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.messages import Code, Merge, Minted, Persist, Refused
-from dynamo_ray.core.messages.repair import Compare, Offer, Offered, Seal, Sealed
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compare,
+    Offer,
+    Offered,
+    TransferCommitted,
+)
 from dynamo_ray.core.node.node import Fsync, SendReply
-from dynamo_ray.core.repair.receive import KEYS_PER_TICK, SESSION_MS, Grant
-from tests.core.moving import (
+from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS, Grant
+from tests.core.transfers import (
     ALONE,
     CLIENT,
     SHARED,
@@ -35,8 +41,8 @@ def offered(at: World, node: bytes, offer: Offer = FIRST) -> bytes:
     return answer.token
 
 
-def seal(offer: Offer, token: bytes) -> Seal:
-    return Seal(offer.partition, offer.slot, offer.generation, token)
+def commit(offer: Offer, token: bytes) -> CommitTransfer:
+    return CommitTransfer(offer.partition, offer.slot, offer.generation, token)
 
 
 def code_of(answer: Any) -> int | None:
@@ -47,7 +53,7 @@ def moved(held_by: bytes = A) -> World:
     """Return a cluster in which all nodes know that A's only slot has moved to B."""
     at = World(ALONE, {held_by: [keys(3)]})
     at.learn(A, View(slots={0: Slot(1, B)}))
-    at.nodes[A].replica.handed_over[0] = B
+    at.nodes[A].replica.transferred_to[0] = B
     at.tell()
     return at
 
@@ -63,29 +69,31 @@ def test_owner_refuses_the_offer_of_a_second_copy() -> None:
 def test_slot_is_sealed_only_with_the_token_of_its_offer() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
-    assert code_of(at.ask(B, seal(FIRST, b"another"))) == Code.NOT_READY
+    assert code_of(at.ask(B, commit(FIRST, b"another"))) == Code.NOT_READY
     assert at.granted[B] == {}
-    assert at.ask(B, seal(FIRST, token)) == Sealed()
+    assert at.ask(B, commit(FIRST, token)) == TransferCommitted()
     assert at.granted[B] == {0: (0, 1)}
 
 
 def test_a_later_offer_makes_the_earlier_one_void() -> None:
     at = World(SHARED, {})
     first, second = offered(at, C, FIRST), offered(at, C, SECOND)
-    assert code_of(at.ask(C, seal(FIRST, first))) == Code.NOT_READY
-    assert at.ask(C, seal(SECOND, second)) == Sealed()
+    assert code_of(at.ask(C, commit(FIRST, first))) == Code.NOT_READY
+    assert at.ask(C, commit(SECOND, second)) == TransferCommitted()
 
 
-def test_partition_promised_to_one_giver_is_refused_to_another() -> None:
+def test_partition_promised_to_one_source_is_refused_to_another() -> None:
     at = World(SHARED, {})
-    at.ask(C, seal(FIRST, offered(at, C, FIRST)))
+    at.ask(C, commit(FIRST, offered(at, C, FIRST)))
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
     later = Offer(0, 0, 2)
     assert code_of(at.ask(C, later)) == Code.NOT_READY, "another generation of the slot"
-    assert at.ask(C, seal(FIRST, offered(at, C, FIRST))) == Sealed(), "the same giver may retry"
+    assert at.ask(C, commit(FIRST, offered(at, C, FIRST))) == TransferCommitted(), (
+        "the same giver may retry"
+    )
 
 
-def test_receiver_takes_a_partition_from_only_one_of_two_givers() -> None:
+def test_target_takes_a_partition_from_only_one_of_two_sources() -> None:
     """The second transfer request is cancelled, because C would get two copies of the partition."""
     at = World(
         SHARED,
@@ -110,40 +118,40 @@ def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
     token, node, epoch = offered(at, B), at.nodes[B], at.placements[B].ring.epoch_of(0)
     (record, *_) = node.on_request(CLIENT, Merge([b"k"], [0], [value_of(1)]), 0, 0, 0, epoch)
     assert isinstance(record, Persist) and node.on_appended(record.position)
-    (grant,) = node.on_request(CLIENT, seal(FIRST, token), 0, 0, 0, epoch)
+    (grant,) = node.on_request(CLIENT, commit(FIRST, token), 0, 0, 0, epoch)
     assert grant == Grant(CLIENT, 0, 0, 1)
     assert node.on_granted(grant, True) == [Fsync()], "the fsync is requested immediately"
-    assert node.on_synced(record.position) == [SendReply(CLIENT, Sealed())]
+    assert node.on_synced(record.position) == [SendReply(CLIENT, TransferCommitted())]
 
 
 def test_node_that_became_an_owner_since_the_offer_refuses_the_seal() -> None:
     at = World(SHARED, {})
     token = offered(at, C, SECOND)
     at.learn(C, View(slots={0: Slot(1, C)}))
-    assert code_of(at.ask(C, seal(SECOND, token))) == Code.BAD_REQUEST
+    assert code_of(at.ask(C, commit(SECOND, token))) == Code.BAD_REQUEST
 
 
 def test_seal_is_refused_if_the_promise_cannot_be_stored() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     at.full = {B}
-    assert code_of(at.ask(B, seal(FIRST, token))) == Code.READ_ONLY
+    assert code_of(at.ask(B, commit(FIRST, token))) == Code.READ_ONLY
 
 
 def test_a_promise_outlives_a_restart() -> None:
     at = World(SHARED, {C: [keys(3)]})
-    at.ask(C, seal(FIRST, offered(at, C)))
+    at.ask(C, commit(FIRST, offered(at, C)))
     at.start(C)
     at.run(5)
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
     assert at.held(C) == keys(3), "C may already be the owner"
-    assert at.nodes[C].receiver.must_keep(0)
+    assert at.nodes[C].target.must_keep(0)
 
 
 def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
     """The promise ends no matter which node owns the slot in that generation."""
     at = World(SHARED, {C: [keys(3)]})
-    at.ask(C, seal(FIRST, offered(at, C)))
+    at.ask(C, commit(FIRST, offered(at, C)))
     at.learn(C, View(slots={1: Slot(5, D)}))
     at.tick(C)
     assert at.held(C) == keys(3), "a change to another slot has no effect"
@@ -157,7 +165,7 @@ def test_offer_is_void_after_the_slot_changed_hands() -> None:
     at = World(SHARED, {})
     token = offered(at, C)
     at.learn(C, View(slots={0: Slot(1, D)}))
-    assert code_of(at.ask(C, seal(FIRST, token))) == Code.NOT_READY
+    assert code_of(at.ask(C, commit(FIRST, token))) == Code.NOT_READY
 
 
 def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
@@ -171,7 +179,7 @@ def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
 def test_node_without_an_incarnation_refuses_offers() -> None:
     """It could only issue a token of an earlier incarnation, whose data may be lost."""
     at = World(ALONE, {})
-    at.nodes[B].replica.lives.end()
+    at.nodes[B].replica.dots.end()
     assert code_of(at.ask(B, FIRST)) == Code.NOT_READY
 
 
@@ -181,13 +189,13 @@ def test_offer_made_before_the_first_tick_survives_it() -> None:
     at.now_ms = 2 * SESSION_MS
     token = offered(at, B)
     at.tick(B)
-    assert at.held(B) == keys(3) and at.ask(B, seal(FIRST, token)) == Sealed()
+    assert at.held(B) == keys(3) and at.ask(B, commit(FIRST, token)) == TransferCommitted()
 
 
 # Leftover copies.
 
 
-def test_giver_deletes_its_copies_after_the_slot_has_moved() -> None:
+def test_source_deletes_its_copies_after_the_slot_has_moved() -> None:
     at = moved()
     at.run(3)
     assert at.held(A) == {} == at.disks[A][0]
@@ -201,7 +209,7 @@ def test_owner_keeps_its_copies() -> None:
 
 def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
     at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
-    at.nodes[B].replica.handed_over[0] = A
+    at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
     assert len(at.held(B)) == 10
     at.tick(B)
@@ -226,7 +234,7 @@ def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
     assert node.strays == 0
     at.learn(A, View(slots={0: Slot(1, B)}))
     assert node.strays == 1 and not len(at.nodes[A].replica.hints)
-    at.nodes[A].replica.handed_over[0] = B
+    at.nodes[A].replica.transferred_to[0] = B
     assert node.strays == 0
 
 
@@ -238,14 +246,14 @@ def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:
     at.run(3)
     assert at.held(A) == {} and "Merge" not in at.kinds
     at.learn(A, View(slots={0: Slot(2, A)}))
-    assert not at.nodes[A].replica.handed_over, "the slot is back at A"
+    assert not at.nodes[A].replica.transferred_to, "the slot is back at A"
 
 
 def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
     """With N = 1, the giver's leftover copy is the last one and must not be deleted."""
     at = moved()
     at.away = frozenset({B})
-    at.learn(A, View(ends={B: C}))
+    at.learn(A, View(removals={B: C}))
     at.tell()
     at.run(3)
     assert at.held(C) == keys(3) and at.held(A) == {}
@@ -259,7 +267,7 @@ def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
     token = offered(at, C)
     at.run(3)
     assert at.held(B) == keys(3) == at.held(C) and not len(at.nodes[C].replica.hints)
-    assert isinstance(at.ask(C, seal(FIRST, token)), Sealed)
+    assert isinstance(at.ask(C, commit(FIRST, token)), TransferCommitted)
 
 
 def test_copies_with_hints_are_not_deleted_with_the_rest() -> None:
@@ -272,7 +280,7 @@ def test_copies_with_hints_are_not_deleted_with_the_rest() -> None:
 
 def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
     at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
-    at.nodes[B].replica.handed_over[0] = A
+    at.nodes[B].replica.transferred_to[0] = A
     at.tick(B)
     kept = max(at.held(B))
     at.nodes[B].replica.hints.add(A, kept, 0, 10)
@@ -319,10 +327,10 @@ def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
 
 
 @pytest.mark.parametrize("is_owner", [True, False])
-def test_receiver_expects_owned_and_offered_partitions(is_owner: bool) -> None:
+def test_target_expects_owned_and_offered_partitions(is_owner: bool) -> None:
     at = World(ALONE, {})
     node = A if is_owner else B
-    assert at.nodes[node].receiver.must_keep(0) == is_owner
+    assert at.nodes[node].target.must_keep(0) == is_owner
     if not is_owner:
         offered(at, node)
-        assert at.nodes[node].receiver.must_keep(0)
+        assert at.nodes[node].target.must_keep(0)

@@ -11,7 +11,13 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.membership.membership import LINE, NODE_ROLE, MemberRecord, Slot, View
+from dynamo_ray.core.membership.membership import (
+    GENERATION_JUMP,
+    NODE_ROLE,
+    MemberRecord,
+    Slot,
+    View,
+)
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import (
@@ -22,16 +28,24 @@ from dynamo_ray.core.messages.epochs import (
     epoch_for,
 )
 from dynamo_ray.core.messages.messages import LocalCaller, Merge, Persist, Reply, Send
-from dynamo_ray.core.messages.repair import Compared, Confirm, Offer, Offered, Reap, Seal, Sealed
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compared,
+    Confirm,
+    Offer,
+    Offered,
+    Reap,
+    TransferCommitted,
+)
 from dynamo_ray.core.node.node import Node, SendReply
-from dynamo_ray.core.repair.handover import Handover, Publish
-from dynamo_ray.core.repair.receive import (
+from dynamo_ray.core.repair.transfer_source import Publish, TransferSource
+from dynamo_ray.core.repair.transfer_target import (
     ALREADY_OWNED,
     ALREADY_RECEIVING,
     GRANT_FAILED,
-    UNKNOWN_MOVE,
+    UNKNOWN_TRANSFER,
     Grant,
-    Receiver,
+    TransferTarget,
 )
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
@@ -49,23 +63,23 @@ def known() -> Placement:
     return placement(RING, SETTINGS)
 
 
-def requested(receiver: bytes = D) -> Placement:
-    """Return a placement with a transfer request that moves A's slot to `receiver`."""
-    return known().learn(known().with_transfer_requests([(FIRST, receiver)], STAMP))
+def requested(target: bytes = D) -> Placement:
+    """Return a placement with a transfer request that moves A's slot to `target`."""
+    return known().learn(known().with_transfer_requests([(FIRST, target)], STAMP))
 
 
 def replica(node: bytes, at: Placement) -> Replica:
     return Replica(node, SETTINGS, [{}, {}], at.owned(node))
 
 
-def giver(at: Placement) -> Handover:
-    handover = Handover(replica(A, at), SETTINGS)
-    handover.on_placement(at)
-    return handover
+def source_at(at: Placement) -> TransferSource:
+    source = TransferSource(replica(A, at), SETTINGS)
+    source.on_placement(at)
+    return source
 
 
-def receiver(at: Placement, node: bytes = D) -> Receiver:
-    taker = Receiver(replica(node, at), {})
+def target(at: Placement, node: bytes = D) -> TransferTarget:
+    taker = TransferTarget(replica(node, at), {})
     taker._replica.on_incarnation(incarnation(1))
     taker.on_placement(at)
     return taker
@@ -92,14 +106,14 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     """After the last comparison, a repaired key would never reach the slot's receiver."""
     at = Node(replica(A, known()), SETTINGS, known())
     merge = Merge([b"k"], [0], [HELD])
-    at.handover.closed = frozenset({0})
+    at.source.closed = frozenset({0})
     answered: list[Any] = []
-    ends = lambda node, request, reply: answered.append((request, reply)) or []  # noqa: E731
-    monkeypatch.setattr(at, "on_peer", ends)
+    removals = lambda node, request, reply: answered.append((request, reply)) or []  # noqa: E731
+    monkeypatch.setattr(at, "on_peer", removals)
     assert at._perform([Send(A, merge)]) == [] and answered == [(merge, CLOSED)]
     foreign = Merge([b"k"], [1], [HELD])
     assert at._perform([Send(A, foreign)]) == [] and answered[1:] == [(foreign, CLOSED)]
-    at.handover.closed = frozenset({1})
+    at.source.closed = frozenset({1})
     (persist,) = at._perform([Send(A, merge)])
     assert isinstance(persist, Persist) and at.replica.maps[0] == {b"k": HELD}
     assert at._waiting[0].to == LocalCaller(merge)
@@ -108,67 +122,67 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
 # The giver.
 
 
-def test_doubted_partition_is_not_offered_to_its_receiver() -> None:
+def test_doubted_partition_is_not_offered_to_its_target() -> None:
     """The receiver would count as complete, although the giver may have lost writes."""
-    handover = giver(requested())
-    handover._replica.doubted = frozenset({0})
-    assert handover.on_tick(1000, frozenset()) == []
-    handover._replica.doubted = frozenset({1})
-    (send,) = handover.on_tick(2000, frozenset())
+    source = source_at(requested())
+    source._replica.doubted = frozenset({0})
+    assert source.on_tick(1000, frozenset()) == []
+    source._replica.doubted = frozenset({1})
+    (send,) = source.on_tick(2000, frozenset())
     assert send == Send(D, Offer(0, FIRST, 1))
 
 
 def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
     """An owner with an old view would still count the replaced node for the same slot."""
-    end = View(ends={A: D})
-    handover = Handover(replica(D, known()), SETTINGS)
-    handover.on_placement(known().learn(end))
+    end = View(removals={A: D})
+    source = TransferSource(replica(D, known()), SETTINGS)
+    source.on_placement(known().learn(end))
     show = [ExchangeViews(B)]  # repeated until B confirms; C is no owner here
-    assert handover.closed == frozenset({0}) and handover.on_tick(1000, frozenset()) == show
-    handover.on_peer_view(C, end)
-    handover.on_peer_view(B, View())
-    assert handover.on_tick(2000, frozenset()) == show
-    assert handover.on_tick(2500, frozenset({B})) == [], "B is unreachable"
-    handover.on_peer_view(B, end)
-    assert handover.on_tick(3000, frozenset()) == [
-        Publish({FIRST: Slot(LINE, D)}, frozenset({0}))
+    assert source.closed == frozenset({0}) and source.on_tick(1000, frozenset()) == show
+    source.on_peer_view(C, end)
+    source.on_peer_view(B, View())
+    assert source.on_tick(2000, frozenset()) == show
+    assert source.on_tick(2500, frozenset({B})) == [], "B is unreachable"
+    source.on_peer_view(B, end)
+    assert source.on_tick(3000, frozenset()) == [
+        Publish({FIRST: Slot(GENERATION_JUMP, D)}, frozenset({0}))
     ], "the partition is recorded as doubted first"
-    published = known().learn(end).learn(View(slots={FIRST: Slot(LINE, D)}))
-    handover.on_placement(published)
-    handover.on_published(True)
-    assert handover.closed == frozenset({0}) and handover.on_tick(4000, frozenset()) == show
-    handover.on_peer_view(B, end)
-    assert handover.closed == frozenset({0}), "B has not seen the published slot yet"
-    handover.on_peer_view(B, published.view)
-    assert handover.closed == frozenset() and handover.is_idle
+    published = known().learn(end).learn(View(slots={FIRST: Slot(GENERATION_JUMP, D)}))
+    source.on_placement(published)
+    source.on_published(True)
+    assert source.closed == frozenset({0}) and source.on_tick(4000, frozenset()) == show
+    source.on_peer_view(B, end)
+    assert source.closed == frozenset({0}), "B has not seen the published slot yet"
+    source.on_peer_view(B, published.view)
+    assert source.closed == frozenset() and source.is_idle
 
 
 def test_inherited_partition_is_doubted() -> None:
     """Even after a sealed move of that slot, the giver may have accepted more writes."""
     at = Node(replica(D, known()), SETTINGS, known(), {0: (FIRST, 1)})
-    assert at.receiver.promised == {0} and 0 not in at.replica.doubted
-    at.on_placement(known().learn(View(ends={A: D})))
-    assert 0 in at.replica.doubted and at.handover.inheriting == {0}
-    assert not at.receiver.promised
+    assert at.target.promised == {0} and 0 not in at.replica.doubted
+    at.on_placement(known().learn(View(removals={A: D})))
+    assert 0 in at.replica.doubted and at.source.inheriting == {0}
+    assert not at.target.promised
 
 
 def test_transfer_promise_is_void_once_the_slot_is_inherited() -> None:
-    taker = receiver(requested())
+    taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
-    (grant,) = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
+    (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
     assert taker.is_current(grant)
-    taker.on_placement(requested().learn(View(ends={A: D})))
+    taker.on_placement(requested().learn(View(removals={A: D})))
     assert not taker.is_current(grant) and taker.promised == frozenset()
     taker._replica.doubted = frozenset({0})  # as for any inherited slot
-    assert taker.on_granted(grant, True) == [Reply("a", UNKNOWN_MOVE)]
+    assert taker.on_granted(grant, True) == [Reply("a", UNKNOWN_TRANSFER)]
     assert taker._replica.doubted == {0}
 
 
 def test_partition_is_not_doubted_once_its_promise_is_on_disk() -> None:
-    taker = receiver(requested())
+    taker = target(requested())
     taker._replica.doubted = frozenset({0, 1})
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
-    (grant,) = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
+    (grant,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
     assert taker.on_granted(grant, False) == [Reply("a", GRANT_FAILED)]
     assert taker._replica.doubted == {0, 1}
     taker.on_granted(grant, True)
@@ -179,33 +193,33 @@ def answer_of(question: Any) -> Any:
     """Return the answer of a receiver that already has all of the giver's data."""
     if isinstance(question, Offer):
         return Offered(b"token")
-    return Sealed() if isinstance(question, Seal) else Compared(b"", False)
+    return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
 def test_slot_sealed_during_another_publication_is_published_next() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
-    handover = giver(requested())
-    asked = handover.on_tick(1000, frozenset())
-    handover._publishing = {5: Slot(LINE, A)}  # an inherited slot is being published
+    source = source_at(requested())
+    asked = source.on_tick(1000, frozenset())
+    source._publishing = {5: Slot(GENERATION_JUMP, A)}  # an inherited slot is being published
     while asked:
         (question,) = asked
         assert isinstance(question, Send)
-        asked = handover.on_peer(question.message, answer_of(question.message), 1000)
-    assert isinstance(question.message, Seal)
-    assert handover.on_published(True) == [Publish({FIRST: Slot(1, D)})]
-    assert handover._replica.unconfirmed == set() and handover._completed == 0
-    handover._replica.owned = frozenset()  # the server applies the new view first
-    handover.on_published(True)
-    assert handover._replica.unconfirmed == {0} and handover._completed == 1
+        asked = source.on_peer(question.message, answer_of(question.message), 1000)
+    assert isinstance(question.message, CommitTransfer)
+    assert source.on_published(True) == [Publish({FIRST: Slot(1, D)})]
+    assert source._replica.unconfirmed == set() and source._completed == 0
+    source._replica.owned = frozenset()  # the server applies the new view first
+    source.on_published(True)
+    assert source._replica.unconfirmed == {0} and source._completed == 1
 
 
 def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
     at = known().learn(View(slots={FIRST: Slot(1, node_id("z"))}))
     instead = at.ring.slots[FIRST]
-    handover = Handover(replica(instead, known()), SETTINGS)
-    handover.on_placement(at)
-    assert handover.closed == {0} == handover.inheriting == handover._replica.doubted
-    assert handover.on_tick(1000, frozenset()) == [], "the slot is not published"
+    source = TransferSource(replica(instead, known()), SETTINGS)
+    source.on_placement(at)
+    assert source.closed == {0} == source.inheriting == source._replica.doubted
+    assert source.on_tick(1000, frozenset()) == [], "the slot is not published"
 
 
 # The receiver.
@@ -213,10 +227,10 @@ def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
 
 def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
     """Two slots of one partition on the same node would be only one copy."""
-    taker = receiver(requested())
+    taker = target(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     assert isinstance(offered, Reply) and isinstance(offered.message, Offered)
-    grant = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
+    grant = taker.on_commit("a", CommitTransfer(0, FIRST, 1, offered.message.token))
     assert grant == [Grant("a", 0, FIRST, 1)]
     assert taker.on_offer("b", Offer(0, 1, 1), 0) == [Reply("b", ALREADY_RECEIVING)]
     assert taker.on_offer("b", Offer(1, 2, 1), 0) != [Reply("b", ALREADY_RECEIVING)], (
@@ -225,29 +239,29 @@ def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
 
 
 def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
-    taker = receiver(known(), B)
+    taker = target(known(), B)
     assert taker.on_offer("a", Offer(0, FIRST, 1), 0) == [Reply("a", ALREADY_OWNED)]
 
 
 def test_seal_is_refused_if_another_offer_followed() -> None:
     """The receiver now has the second giver's data, which may differ from the first giver's."""
-    taker = receiver(requested())
+    taker = target(requested())
     (first,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     taker.on_offer("b", Offer(0, 1, 1), 0)
     assert isinstance(first, Reply)
-    (refused,) = taker.on_seal("a", Seal(0, FIRST, 1, first.message.token))
+    (refused,) = taker.on_commit("a", CommitTransfer(0, FIRST, 1, first.message.token))
     assert not isinstance(refused, Grant)
 
 
 @pytest.mark.parametrize("is_over", [False, True])
 def test_replaced_node_takes_no_copies_and_keeps_its_data(is_over: bool) -> None:
     """A replaced node would never deliver new hinted copies (rule single-writer)."""
-    here = known().learn(View(slots={FIRST: Slot(1, D)}, ends={A: D} if is_over else {}))
+    here = known().learn(View(slots={FIRST: Slot(1, D)}, removals={A: D} if is_over else {}))
     at = Node(replica(A, here), SETTINGS, here)
     at.replica.maps[0][b"old"] = HELD
     merge = Merge([b"k"], [1], [HELD], C)
     out = at.on_request("co", merge, 0, 1000, 1000, here.ring.epoch_of(1))
     assert (out == [SendReply("co", OTHER_EPOCH)]) == is_over
-    at.receiver.on_tick(1000)
+    at.target.on_tick(1000)
     kept_for = at.replica.hints.owners()
     assert kept_for == ([] if is_over else [B, C, D]) and b"old" in at.replica.maps[0]

@@ -29,8 +29,8 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Effect, Merge, Refused, Send, Wake
-from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
-from dynamo_ray.core.repair.contention import competing_givers, in_sending_order
+from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
+from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.replacement import SlotReplacement
@@ -46,20 +46,22 @@ SILENCE_MS = 1000  # a receiver that replied within this time cannot have restar
 
 
 class Step(Enum):
-    OFFERING = 1
-    ENTRUSTING = 2
-    COPYING = 3
-    READY = 4
-    CLOSING = 5
-    FINISHING = 6
-    SEALING = 7
-    SEALED = 8
-    PUBLISHING = 9
-    FAILED = 10
+    """The steps of a transfer. The values are what `status` shows."""
+
+    OFFERING = "offering"
+    SENDING_VOTES = "entrusting"
+    COPYING = "copying"
+    READY = "ready"
+    CLOSING = "closing"
+    FINISHING = "finishing"
+    COMMITTING = "sealing"
+    COMMITTED = "sealed"
+    PUBLISHING = "publishing"
+    FAILED = "failed"
 
 
-COPYING_STEPS = Step.OFFERING, Step.ENTRUSTING, Step.COPYING
-SEALED_STEPS = Step.SEALED, Step.PUBLISHING
+COPYING_STEPS = Step.OFFERING, Step.SENDING_VOTES, Step.COPYING
+COMMITTED_STEPS = Step.COMMITTED, Step.PUBLISHING
 
 
 class SlotTransfer:
@@ -87,7 +89,7 @@ class SlotTransfer:
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
         self.settled_ms = 0
         self._replica = replica
-        self._message: Offer | TransferRegisters | Seal | None = None
+        self._message: Offer | TransferRegisters | CommitTransfer | None = None
         self._token = b""
         self._sent_before = 0
         self._last_sent: int | None = None
@@ -107,10 +109,10 @@ class SlotTransfer:
 
         Too slow means that the move has blocked writes to the partition for over `MAX_CLOSED_MS`.
         """
-        if self.step in SEALED_STEPS:  # a move that the receiver has sealed is never aborted
+        if self.step in COMMITTED_STEPS:  # a move that the receiver has sealed is never aborted
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > MAX_CLOSED_MS
-        return is_late or self.request.receiver in unreachable
+        return is_late or self.request.target in unreachable
 
     def offer(self) -> list[Effect]:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
@@ -126,7 +128,7 @@ class SlotTransfer:
     def advance(self, now_ms: int) -> list[Effect]:
         if self.step is Step.CLOSING and self._message is None and self._is_settled():
             self._begin(Step.FINISHING)
-        return [*self.sync.advance(now_ms), *self._seal_if_due()]
+        return [*self.sync.advance(now_ms), *self._commit_if_due()]
 
     def has_sent(self, request: Any) -> bool:
         is_own = self._message is not None and request is self._message
@@ -135,26 +137,26 @@ class SlotTransfer:
     def on_peer(self, request: Any, reply: Any, now_ms: int) -> list[Effect]:
         self._replied_ms = now_ms
         if self.sync.has_sent(request):
-            return [*self.sync.on_end(reply, now_ms), *self._seal_if_due()]
+            return [*self.sync.on_end(reply, now_ms), *self._commit_if_due()]
         self._message = None
         if isinstance(request, Offer) and isinstance(reply, Offered):
             self._token = reply.token
             if self.step is Step.OFFERING and self.votes is not None:
-                self._begin(Step.ENTRUSTING)
+                self._begin(Step.SENDING_VOTES)
                 return self._send_votes(self.votes)
             if self.step is Step.OFFERING:
                 self._begin(Step.COPYING)
             return self.advance(now_ms)
         elif isinstance(request, TransferRegisters) and self.votes is not None:
             return self._on_votes_reply(self.votes, request, reply, now_ms)
-        elif isinstance(request, Seal) and isinstance(reply, Sealed):
-            self.step, self.settled_ms = Step.SEALED, now_ms
+        elif isinstance(request, CommitTransfer) and isinstance(reply, TransferCommitted):
+            self.step, self.settled_ms = Step.COMMITTED, now_ms
         else:
             self.step = Step.FAILED
         return []
 
     def _send_votes(self, votes: VoteTransfer) -> list[Effect]:
-        return self._send(votes.next(self._token, is_closed=self.step is Step.SEALING))
+        return self._send(votes.next(self._token, is_closed=self.step is Step.COMMITTING))
 
     def _on_votes_reply(
         self, votes: VoteTransfer, request: TransferRegisters, reply: Any, now_ms: int
@@ -162,25 +164,25 @@ class SlotTransfer:
         if not votes.on_page_reply(request, reply):
             self.step = Step.FAILED
             return []
-        if self.step is Step.ENTRUSTING:
+        if self.step is Step.SENDING_VOTES:
             if not votes.is_caught_up:
                 return self._send_votes(votes)
             self._begin(Step.COPYING)
         return self.advance(now_ms)
 
-    def _send(self, message: Offer | TransferRegisters | Seal) -> list[Effect]:
+    def _send(self, message: Offer | TransferRegisters | CommitTransfer) -> list[Effect]:
         self._message = message
-        return [Send(self.request.receiver, message)]
+        return [Send(self.request.target, message)]
 
-    def _seal_if_due(self) -> list[Effect]:
-        if self.step is not Step.SEALING or self._message is not None:
+    def _commit_if_due(self) -> list[Effect]:
+        if self.step is not Step.COMMITTING or self._message is not None:
             return []
         if self.votes is not None and not self.votes.is_complete:
             return self._send_votes(self.votes)
-        return self._send(self.seal())
+        return self._send(self.commit())
 
-    def seal(self) -> Seal:
-        return Seal(self.partition, self.slot, self.request.generation + 1, self._token)
+    def commit(self) -> CommitTransfer:
+        return CommitTransfer(self.partition, self.slot, self.request.generation + 1, self._token)
 
     def _begin(self, step: Step) -> None:
         self.step = step
@@ -196,7 +198,7 @@ class SlotTransfer:
     def next(self) -> ComparisonTask | None:
         if self.is_queued or self.step not in (Step.COPYING, Step.FINISHING):
             return None
-        return ComparisonTask(self.partition, self.request.receiver, True, False)
+        return ComparisonTask(self.partition, self.request.target, True, False)
 
     @property
     def is_urgent(self) -> bool:
@@ -207,7 +209,7 @@ class SlotTransfer:
         if not is_done:
             self.step = Step.FAILED
         elif self.step is Step.FINISHING:
-            self.step = Step.SEALING
+            self.step = Step.COMMITTING
         else:
             shrinks = self._last_sent is None or self._last_sent >= 2 * sent
             if self._is_caught_up(sent) or (self.is_unthrottled and not shrinks):
@@ -236,7 +238,7 @@ MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
 EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles up to RETRY_MS.
-MAX_SEALED_MS = 300  # how long a sealed slot waits for others
+MAX_COMMITTED_MS = 300  # how long a sealed slot waits for others
 
 
 @value
@@ -254,7 +256,7 @@ class Publish:
 Out = Effect | Publish | ExchangeViews | Wake
 
 
-class Handover:
+class TransferSource:
     def __init__(self, replica: Replica, settings: Settings) -> None:
         limits = settings.limits
         self._acceptor: Acceptor | None = None
@@ -269,7 +271,7 @@ class Handover:
         self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
         self._placement: Placement | None = None
-        self._givers: float | None = None  # None if they must be counted again
+        self._sources: float | None = None  # None if they must be counted again
         self._taken_back: dict[int, Slot] = {}
         self._inheriting = SlotReplacement(replica.node)
         self._release = Release(replica)
@@ -305,7 +307,7 @@ class Handover:
         me = self._replica.node
         requested = placement.requested(me)
         self._transfer_requests = {slot: requested[slot] for slot in in_sending_order(requested)}
-        self._placement, self._givers = placement, None
+        self._placement, self._sources = placement, None
         self._taken_back = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
         self._release.on_placement(placement)
@@ -327,7 +329,7 @@ class Handover:
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
         if unreachable != self._unreachable:
-            self._givers = None
+            self._sources = None
         self._now_ms, self._unreachable = now_ms, unreachable
         self._share = 1.0 if is_quiet else self._duty_cycle()
         self._limiter.on_tick(now_ms, self._share)
@@ -343,9 +345,11 @@ class Handover:
         return out + self._advance()
 
     def _duty_cycle(self) -> float:
-        if self._givers is None and self._placement is not None and self._transfer_requests:
-            self._givers = competing_givers(self._placement, self._replica.node, self._unreachable)
-        return TRANSFER_SHARE / (self._givers or 1)
+        if self._sources is None and self._placement is not None and self._transfer_requests:
+            self._sources = competing_sources(
+                self._placement, self._replica.node, self._unreachable
+            )
+        return TRANSFER_SHARE / (self._sources or 1)
 
     def on_wake(self, now_ms: int) -> list[Out]:
         self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
@@ -390,12 +394,12 @@ class Handover:
 
     def on_published(self, is_durable: bool) -> list[Out]:
         published, self._publishing = self._publishing, {}
-        receivers: dict[bytes, None] = {}
+        targets: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
             if is_durable:
                 self._completed += 1
-                self._release.on_published(transfer.request.receiver, transfer.seal())
-                receivers[transfer.request.receiver] = None
+                self._release.on_published(transfer.request.target, transfer.commit())
+                targets[transfer.request.target] = None
                 self._end_transfer(transfer)
                 self._unthrottled.discard(transfer.slot)
                 self._epoch_retry_ms.pop(transfer.slot, None)
@@ -404,15 +408,15 @@ class Handover:
         if not is_durable:
             self._abort_failed()
             return []  # continue at the next tick, as above
-        return [*map(ExchangeViews, receivers), *self._advance()]
+        return [*map(ExchangeViews, targets), *self._advance()]
 
     def status(self, name: Callable[[bytes], str]) -> dict[str, Any]:
         transfers = sorted(self._transfers.values(), key=lambda transfer: not transfer.is_copying)
         shown = transfers[0] if transfers else None
         return {
             "partition": None if shown is None else shown.partition,
-            "to": None if shown is None else name(shown.request.receiver),
-            "step": None if shown is None else shown.step.name.lower(),
+            "to": None if shown is None else name(shown.request.target),
+            "step": None if shown is None else shown.step.value,
             "left": len(self._transfer_requests),
             "given": self._completed,
             "keys": self._keys + sum(transfer.sync.keys_sent for transfer in transfers),
@@ -472,7 +476,7 @@ class Handover:
         is_doubted = slot // self._copies in self._replica.doubted
         is_whole = slot not in self._inheriting.slots and not is_doubted
         is_due = self._retry_at_ms.get(slot, 0) <= self._now_ms
-        return is_whole and is_due and request.receiver not in self._unreachable
+        return is_whole and is_due and request.target not in self._unreachable
 
     def _close_ready(self) -> list[Out]:
         ready = [transfer for transfer in self._transfers.values() if transfer.step is Step.READY]
@@ -512,21 +516,23 @@ class Handover:
     def _due_to_publish(self) -> list[Out]:
         inheriting, due = self._inheriting, self._inheriting.to_publish()
         slots = {s: own for s, own in self._taken_back.items() if s not in inheriting.slots} | due
-        sealed = self._sealed()
+        committed = self._committed()
         slots |= {
-            one.slot: Slot(one.request.generation + 1, one.request.receiver) for one in sealed
+            one.slot: Slot(one.request.generation + 1, one.request.target) for one in committed
         }
         if self._publishing or not slots:
             return []
-        for transfer in sealed:
+        for transfer in committed:
             transfer.step = Step.PUBLISHING
         self._publishing = slots
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
-    def _sealed(self) -> list[SlotTransfer]:
+    def _committed(self) -> list[SlotTransfer]:
         # Return the sealed moves once their whole batch is sealed, or one has waited too long.
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
-        sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
-        waits = any(transfer.step not in SEALED_STEPS for transfer in closed)
-        is_late = any(self._now_ms - transfer.settled_ms > MAX_SEALED_MS for transfer in sealed)
-        return sealed if is_late or not waits else []
+        committed = [transfer for transfer in closed if transfer.step is Step.COMMITTED]
+        waits = any(transfer.step not in COMMITTED_STEPS for transfer in closed)
+        is_late = any(
+            self._now_ms - transfer.settled_ms > MAX_COMMITTED_MS for transfer in committed
+        )
+        return committed if is_late or not waits else []

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.membership.membership import LINE, Slot, View
+from dynamo_ray.core.membership.membership import GENERATION_JUMP, Slot, View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import (
     Code,
@@ -20,20 +20,26 @@ from dynamo_ray.core.messages.messages import (
     Minted,
     Refused,
 )
-from dynamo_ray.core.messages.repair import Compare, Offer, Offered, Seal, Sealed
-from dynamo_ray.core.repair.handover import (
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compare,
+    Offer,
+    Offered,
+    TransferCommitted,
+)
+from dynamo_ray.core.repair.pace import TRANSFER_SHARE
+from dynamo_ray.core.repair.sync import PAGE_KEYS
+from dynamo_ray.core.repair.transfer_source import (
     MAX_BATCH_SLOTS,
     MAX_CHANGED_KEYS,
     MAX_CLOSED_MS,
+    MAX_COMMITTED_MS,
     MAX_LAG_KEYS,
-    MAX_SEALED_MS,
     RETRY_MS,
     SILENCE_MS,
 )
-from dynamo_ray.core.repair.pace import TRANSFER_SHARE
-from dynamo_ray.core.repair.receive import SESSION_MS
-from dynamo_ray.core.repair.sync import PAGE_KEYS
-from tests.core.moving import (
+from dynamo_ray.core.repair.transfer_target import SESSION_MS
+from tests.core.transfers import (
     ALONE,
     MEMBERS,
     SHARED,
@@ -52,7 +58,7 @@ from tests.core.moving import (
 TO_B = {0: transfer_request(B)}
 MANY = keys(3 * PAGE_KEYS)
 
-SEALS_OF_A_MOVE = 2  # one seals the move, and one asks the receiver to confirm it
+COMMITS_OF_A_TRANSFER = 2  # one seals the move, and one asks the receiver to confirm it
 
 
 def world(count: int = 20, **known: Any) -> World:
@@ -63,15 +69,15 @@ def world(count: int = 20, **known: Any) -> World:
 def closed(world: World) -> World:
     """Run the move until A has closed the partition and waits for the answer to its Seal."""
     world.slow = {B}
-    while "Seal" not in world.kinds:
+    while "CommitTransfer" not in world.kinds:
         world.tick(A)
         assert world.now_ms < RETRY_MS
-    assert world.nodes[A].handover.closed == {0}
+    assert world.nodes[A].source.closed == {0}
     return world
 
 
 def step_of(world: World) -> str:
-    return str(world.nodes[A].handover.status(repr)["step"])
+    return str(world.nodes[A].source.status(repr)["step"])
 
 
 def code_of(answer: Any) -> int | None:
@@ -89,9 +95,9 @@ def test_slot_moves_with_all_its_keys() -> None:
     assert at.placements[A].ring.slots == (B,)
     at.tell()
     assert at.owners() == {B}
-    status = at.nodes[A].handover.status(bytes.decode)
+    status = at.nodes[A].source.status(bytes.decode)
     assert status["given"] == 1 and status["left"] == 0 and status["keys"] == 20
-    assert at.nodes[A].handover.is_idle and not at.nodes[A].handover.closed
+    assert at.nodes[A].source.is_idle and not at.nodes[A].source.closed
 
 
 def test_empty_partition_moves() -> None:
@@ -106,18 +112,18 @@ def test_large_partition_is_compared_again_before_it_closes() -> None:
     seen: list[tuple[int, bool]] = []
 
     def observe(message: Any) -> None:
-        status = at.nodes[A].handover.status(repr)
+        status = at.nodes[A].source.status(repr)
         if isinstance(message, Compare) and (int(status["keys"]), is_closed()) not in seen:
             seen.append((int(status["keys"]), is_closed()))
 
     def is_closed() -> bool:
-        return bool(at.nodes[A].handover.closed)
+        return bool(at.nodes[A].source.closed)
 
     at.on_sent = observe
     at.run()
     assert seen == [(0, False), (len(MANY), False), (len(MANY), True)]
     assert at.disks[B][0] == MANY
-    assert at.kinds[0] == "Offer" and at.kinds.count("Seal") == SEALS_OF_A_MOVE
+    assert at.kinds[0] == "Offer" and at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
 def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
@@ -126,7 +132,7 @@ def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
 
     def write(message: Any) -> None:
         if isinstance(message, Compare):
-            compared.append(bool(at.nodes[A].handover.closed))
+            compared.append(bool(at.nodes[A].source.closed))
         elif isinstance(message, Merge) and len(compared) == 1:
             for number in range(3 * MAX_LAG_KEYS):
                 assert isinstance(at.put(A, b"new%d" % number), Minted)
@@ -138,7 +144,7 @@ def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
+def test_target_that_is_still_hashing_is_asked_once_per_tick(
     monkeypatch: pytest.MonkeyPatch, is_closed: bool
 ) -> None:
     """Asking again immediately would keep both nodes in a busy loop."""
@@ -146,7 +152,7 @@ def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
     asked: list[int] = []
 
     def observe(message: Any) -> None:
-        if isinstance(message, Compare) and bool(at.nodes[A].handover.closed) is is_closed:
+        if isinstance(message, Compare) and bool(at.nodes[A].source.closed) is is_closed:
             patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
             asked.append(at.now_ms)
             assert len(asked) == len(set(asked))
@@ -160,21 +166,21 @@ def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
     assert at.published
 
 
-def questions_of(giver: World, others: int, asks: bool) -> dict[bool, list[int]]:
+def questions_of(source: World, others: int, asks: bool) -> dict[bool, list[int]]:
     """Run a move with 100 ms per answer, and return its send times while open and while closed."""
     sent: dict[bool, list[int]] = {False: [], True: []}
 
     def busy(message: Any) -> None:
-        sent[bool(giver.nodes[A].handover.closed)].append(giver.now_ms)
-        giver.now_ms += 100
+        sent[bool(source.nodes[A].source.closed)].append(source.now_ms)
+        source.now_ms += 100
 
-    giver.nodes[A].handover._givers = 1 + others
-    giver.on_sent = busy
-    while not giver.published:
+    source.nodes[A].source._sources = 1 + others
+    source.on_sent = busy
+    while not source.published:
         if asks:
-            giver.ask(A, Fetch([b"k0000"], [0]))
-        giver.tick()
-        assert giver.now_ms < 100_000
+            source.ask(A, Fetch([b"k0000"], [0]))
+        source.tick()
+        assert source.now_ms < 100_000
     return sent
 
 
@@ -196,11 +202,11 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     sent = []
 
     def busy(message: Any) -> None:
-        if isinstance(message, Merge) and not at.nodes[A].handover.closed:
+        if isinstance(message, Merge) and not at.nodes[A].source.closed:
             sent.append(at.now_ms)
             at.now_ms += 5
 
-    at.nodes[A].handover._givers = 5
+    at.nodes[A].source._sources = 5
     at.on_sent = busy
     while not at.published:
         at.ask(A, Fetch([b"k0000"], [0]))
@@ -210,13 +216,13 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
 
 
 @pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
-def test_transfer_does_not_pause_without_clients_or_other_givers(others: int, asks: bool) -> None:
+def test_transfer_does_not_pause_without_clients_or_other_sources(others: int, asks: bool) -> None:
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
     assert spans(questions_of(at, others, asks)[False]) < 100 + 2 * TICK_MS
 
 
 @pytest.mark.parametrize(
-    ("machines", "receivers", "down", "duty_cycle"),
+    ("machines", "targets", "down", "duty_cycle"),
     [
         ("abcd", (C, C, C, C), (), 1 / 2),
         ("abcd", (C, C, D, D), (), 1),
@@ -231,21 +237,21 @@ def test_transfer_does_not_pause_without_clients_or_other_givers(others: int, as
         (("",) * 4, (C, C, D, D), (), 1 / 2),
     ],
 )
-def test_givers_share_the_time_of_each_machine_that_they_use(
-    machines: str, receivers: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
+def test_sources_share_the_time_of_each_machine_that_they_use(
+    machines: str, targets: tuple[bytes, ...], down: tuple[bytes, ...], duty_cycle: float
 ) -> None:
     members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
-    requests = dict(enumerate(map(transfer_request, receivers)))
+    requests = dict(enumerate(map(transfer_request, targets)))
     at = World(Ring(4, 1, MEMBERS, (A, A, B, B)), {}, transfer_requests=requests)
-    handover, placement = at.nodes[A].handover, at.placements[A]
-    handover.on_tick(0, frozenset())
-    handover.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
-    handover.on_tick(TICK_MS, frozenset())
-    handover.on_tick(2 * TICK_MS, frozenset(down))
-    assert handover._limiter._share == pytest.approx(duty_cycle)
+    source, placement = at.nodes[A].source, at.placements[A]
+    source.on_tick(0, frozenset())
+    source.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
+    source.on_tick(TICK_MS, frozenset())
+    source.on_tick(2 * TICK_MS, frozenset(down))
+    assert source._limiter._share == pytest.approx(duty_cycle)
 
 
-def test_giver_alternates_between_its_receivers() -> None:
+def test_source_alternates_between_its_targets() -> None:
     """Otherwise all givers might begin with the same receiver, each at its full speed."""
     requests = {slot: transfer_request(B if slot < 32 else C) for slot in range(64)}
     at = World(Ring(64, 1, MEMBERS, (A,) * 64), {}, transfer_requests=requests)
@@ -264,10 +270,10 @@ def test_partition_written_faster_than_sent_moves_without_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With pauses, too many changes would remain at closing, and the move would never finish."""
-    monkeypatch.setattr("dynamo_ray.core.repair.handover.MAX_CLOSED_MS", 300)
+    monkeypatch.setattr("dynamo_ray.core.repair.transfer_source.MAX_CLOSED_MS", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
-    at.nodes[A].handover._givers = 8
+    at.nodes[A].source._sources = 8
 
     def busy(message: Any) -> None:
         at.now_ms += 40
@@ -281,12 +287,14 @@ def test_partition_written_faster_than_sent_moves_without_pauses(
             at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
         at.tick()
         assert at.now_ms < 60_000
-    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE, "the partition is closed only once"
+    assert at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER, (
+        "the partition is closed only once"
+    )
     received, left = at.disks[B][0], at.disks[A][0]  # A has started to delete its copy
     assert received.keys() == keys(1000).keys() and received.items() >= left.items()
 
 
-def test_write_acknowledged_during_a_transfer_reaches_the_receiver() -> None:
+def test_write_acknowledged_during_a_transfer_reaches_the_target() -> None:
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
     acknowledged = set()
     for number in range(60):
@@ -309,10 +317,10 @@ def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
     at.run(10)
     sent = at.disks[B][0]
     assert at.published and sent.keys() == keys(20).keys() and sent[b"k0000"] != value_of(0)
-    assert at.kinds.count("Seal") == SEALS_OF_A_MOVE
+    assert at.kinds.count("CommitTransfer") == COMMITS_OF_A_TRANSFER
 
 
-def test_slots_for_different_receivers_are_published_together() -> None:
+def test_slots_for_different_targets_are_published_together() -> None:
     """One view change for many slots costs the cluster little more than one for a single slot."""
     at = World(
         TWO,
@@ -320,7 +328,7 @@ def test_slots_for_different_receivers_are_published_together() -> None:
         transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
     )
     copied: list[bytes] = []
-    at.on_sent = lambda message: at.nodes[A].handover.closed or copied.append(at.sent[-1][0])
+    at.on_sent = lambda message: at.nodes[A].source.closed or copied.append(at.sent[-1][0])
     at.run()
     assert [node for node, _ in groupby(copied)] == [B, C, B, C], "copied, then confirmed"
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
@@ -352,13 +360,13 @@ def while_another_is_copied() -> World:
     )
     at.stalled = {C}
     at.run(5)
-    assert at.kinds[-1] == "Merge" and "Seal" not in at.kinds
+    assert at.kinds[-1] == "Merge" and "CommitTransfer" not in at.kinds
     return at
 
 
 def test_ready_partition_takes_writes_while_another_is_copied() -> None:
     at = while_another_is_copied()
-    assert not at.nodes[A].handover.closed and isinstance(at.put(A, b"new"), Minted)
+    assert not at.nodes[A].source.closed and isinstance(at.put(A, b"new"), Minted)
     at.advance(C)
     at.run()
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
@@ -374,7 +382,7 @@ def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
     assert len(at.disks[B][0]) == 5 + 2 * MAX_CHANGED_KEYS
 
 
-def test_restarted_receiver_is_offered_a_ready_partition_again() -> None:
+def test_restarted_target_is_offered_a_ready_partition_again() -> None:
     """The receiver restarts unnoticed while the slot waits, which invalidates the first offer."""
     at = while_another_is_copied()
     at.start(B)
@@ -402,11 +410,11 @@ def test_sealed_slot_is_published_without_a_slow_one_after_timeout() -> None:
     )
     at.slow = {C}
     at.tick(A)
-    assert at.nodes[A].handover.closed == {0, 1} and not at.published
-    at.tick(A, passed_ms=MAX_SEALED_MS)
+    assert at.nodes[A].source.closed == {0, 1} and not at.published
+    at.tick(A, passed_ms=MAX_COMMITTED_MS)
     assert not at.published
     at.tick(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].handover.closed == {1}
+    assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].source.closed == {1}
     at.advance(C)
     assert at.published[1:] == [(A, {1: Slot(1, C)})]
 
@@ -419,12 +427,12 @@ def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
     )
     at.full = {C}
     at.tick(A)
-    assert at.published == [] and at.nodes[A].handover.closed == {0}
+    assert at.published == [] and at.nodes[A].source.closed == {0}
     at.tick(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].handover.closed
+    assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].source.closed
 
 
-def test_transfer_keeps_other_keys_of_the_receiver() -> None:
+def test_transfer_keeps_other_keys_of_the_target() -> None:
     """The receiver must have all of the giver's keys, but may have others too."""
     at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
     at.run(10)
@@ -435,7 +443,7 @@ def test_transfer_keeps_other_keys_of_the_receiver() -> None:
 # A slot is published only after the receiver has all its data.
 
 
-def test_slot_is_published_only_after_its_receiver_has_fsynced_it() -> None:
+def test_slot_is_published_only_after_its_target_has_fsynced_it() -> None:
     at = closed(world())
     assert not at.published and at.owners() == {A}
     assert at.disks[B] == [{}]
@@ -444,11 +452,11 @@ def test_slot_is_published_only_after_its_receiver_has_fsynced_it() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-def test_slot_is_published_only_after_receiver_promised_to_keep_it() -> None:
+def test_slot_is_published_only_after_target_promised_to_keep_it() -> None:
     at = world()
     at.full = {B}
     at.run(8)
-    assert "Seal" in at.kinds and not at.published
+    assert "CommitTransfer" in at.kinds and not at.published
     at.full = set()
     at.run(20)
     assert at.granted[B] == {0: (0, 1)} and at.published
@@ -497,7 +505,7 @@ def test_last_comparison_waits_until_earlier_writes_are_hashed(
     with monkeypatch.context() as patch:
         patch.setattr(at.nodes[A].replica.forest, "is_up_to_date", lambda partition: False)
         at.run(5)
-        assert step_of(at) == "closing" and "Seal" not in at.kinds
+        assert step_of(at) == "closing" and "CommitTransfer" not in at.kinds
     at.run(3)
     assert b"late" in at.disks[B][0] and at.published
 
@@ -507,7 +515,7 @@ def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
     at.lost = (Merge,)
     at.advance(A)
     at.run(3)
-    assert at.kinds[-1] == "Merge" and not at.published and not at.nodes[A].handover.closed
+    assert at.kinds[-1] == "Merge" and not at.published and not at.nodes[A].source.closed
     at.lost = ()
     at.run(20)
     assert b"late" in at.disks[B][0] and at.published
@@ -536,24 +544,24 @@ def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
     assert at.published and b"new" in at.disks[B][0]
 
 
-@pytest.mark.parametrize("kind", [Offer, Compare, Merge, Seal])
+@pytest.mark.parametrize("kind", [Offer, Compare, Merge, CommitTransfer])
 def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[Any]) -> None:
     at = world()
     at.lost = (kind,)
     at.run(RETRY_MS // 100)
-    assert not at.published and not at.nodes[A].handover.closed
+    assert not at.published and not at.nodes[A].source.closed
     assert at.kinds.count(kind.__name__) == 1, "no immediate retry"
     at.lost = ()
     at.run(30)
     assert at.published and at.disks[B] == [keys(20)]
 
 
-@pytest.mark.parametrize("kind", [Offered, Merged, Sealed])
+@pytest.mark.parametrize("kind", [Offered, Merged, TransferCommitted])
 def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any]) -> None:
     at = world()
     at.muted = (kind,)
     at.run(RETRY_MS // 100)
-    assert at.owners() == {A} and not at.published and not at.nodes[A].handover.closed
+    assert at.owners() == {A} and not at.published and not at.nodes[A].source.closed
     assert isinstance(at.put(A, b"since"), Minted)
     at.muted = ()
     at.run(30)
@@ -562,7 +570,7 @@ def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any])
     assert at.owners() == {B}
 
 
-def test_unreachable_receiver_gets_no_offer() -> None:
+def test_unreachable_target_gets_no_offer() -> None:
     at = world()
     at.away = frozenset({B})
     at.run(20)
@@ -572,11 +580,11 @@ def test_unreachable_receiver_gets_no_offer() -> None:
     assert at.published
 
 
-def test_partition_reopens_at_once_if_its_receiver_is_unreachable() -> None:
+def test_partition_reopens_at_once_if_its_target_is_unreachable() -> None:
     at = closed(world())
     at.away = frozenset({B})
     at.tick(A)
-    assert not at.nodes[A].handover.closed
+    assert not at.nodes[A].source.closed
     assert isinstance(at.put(A, b"k"), Minted)
 
 
@@ -595,11 +603,11 @@ def test_other_slots_go_first_after_a_failed_transfer() -> None:
     assert len(at.published) == 2
 
 
-def test_slot_is_not_published_if_the_disk_of_its_giver_is_full() -> None:
+def test_slot_is_not_published_if_the_disk_of_its_source_is_full() -> None:
     at = world()
     at.full = {A}
     at.run(30)
-    assert "Seal" in at.kinds and at.owners() == {A} and not at.nodes[A].handover.closed
+    assert "CommitTransfer" in at.kinds and at.owners() == {A} and not at.nodes[A].source.closed
     at.full = set()
     at.run(30)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -610,16 +618,16 @@ def test_doubted_partition_is_not_transferred() -> None:
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
     at.run(40)
-    assert "Seal" not in at.kinds and not at.published
+    assert "CommitTransfer" not in at.kinds and not at.published
     at.nodes[A].replica.doubted = frozenset()
     at.run(30)
     assert at.published
 
 
-def test_restarted_giver_does_not_resend_keys_the_receiver_has() -> None:
+def test_restarted_source_does_not_resend_keys_the_target_has() -> None:
     at = closed(world())
     at.start(A)
-    assert not at.nodes[A].handover.closed
+    assert not at.nodes[A].source.closed
     at.advance(B)
     assert not at.published
     sent = at.kinds.count("Merge")
@@ -627,7 +635,7 @@ def test_restarted_giver_does_not_resend_keys_the_receiver_has() -> None:
     assert at.published and at.kinds.count("Merge") == sent, "no key is sent twice"
 
 
-def test_restarted_receiver_gets_the_keys_that_it_lost() -> None:
+def test_restarted_target_gets_the_keys_that_it_lost() -> None:
     """An offer token from before the restart is invalid, because copied data may be lost."""
     at = closed(world())
     at.start(B)
@@ -643,7 +651,7 @@ def test_restarted_receiver_gets_the_keys_that_it_lost() -> None:
 def test_cancelled_transfer_request_reopens_the_partition() -> None:
     at = closed(world())
     at.learn(A, View(transfer_requests={0: transfer_request(A, stamp=b"2")}))
-    assert not at.nodes[A].handover.closed
+    assert not at.nodes[A].source.closed
     at.advance(B)
     at.run(3)
     assert at.published == [(A, {0: Slot(1, A)})]
@@ -653,7 +661,7 @@ def test_cancelled_transfer_request_reopens_the_partition() -> None:
     assert at.disks[B] == [{}], "the receiver deletes its partial copy"
 
 
-def test_later_transfer_request_for_another_receiver_wins() -> None:
+def test_later_transfer_request_for_another_target_wins() -> None:
     at = closed(world())
     at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
     at.advance(B)
@@ -662,7 +670,7 @@ def test_later_transfer_request_for_another_receiver_wins() -> None:
     assert at.published == [(A, {0: Slot(1, C)})] and at.disks[C] == [keys(20)]
 
 
-def test_transfer_starts_over_if_its_receiver_changes() -> None:
+def test_transfer_starts_over_if_its_target_changes() -> None:
     at = world()
     at.stalled = {B}
     at.run(5)
@@ -681,11 +689,11 @@ def test_transfer_request_during_publication_has_no_effect() -> None:
     at.slow = {A}
     at.run(8)
     at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
-    assert node.handover.closed == {0} and step_of(at) == "publishing"
+    assert node.source.closed == {0} and step_of(at) == "publishing"
     at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
-    assert node.handover.closed == {0}
+    assert node.source.closed == {0}
     at.advance(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and not node.handover.closed
+    assert at.published == [(A, {0: Slot(1, B)})] and not node.source.closed
 
 
 def test_slot_is_published_only_once_while_the_disk_is_slow() -> None:
@@ -701,9 +709,9 @@ def test_slot_is_published_only_once_while_the_disk_is_slow() -> None:
 
 def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
     at = World(SHARED, {B: [keys(3)]})
-    at.learn(C, View(ends={A: C}))
+    at.learn(C, View(removals={A: C}))
     assert at.placements[C].ring.owners(0) == (C, B)
-    assert at.nodes[C].handover.closed == {0}
+    assert at.nodes[C].source.closed == {0}
     at.tick(C)
     assert not at.published and code_of(at.put(C, b"k")) == Code.NOT_READY
     for node in (D, B):
@@ -716,18 +724,18 @@ def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
     assert not at.published, "B's view lacks the replacement"
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.tick(C)
-    assert at.published == [(C, {0: Slot(LINE, C)})]
-    at.nodes[C].on_peer_view(B, View(ends={A: C}))
+    assert at.published == [(C, {0: Slot(GENERATION_JUMP, C)})]
+    at.nodes[C].on_peer_view(B, View(removals={A: C}))
     assert code_of(at.put(C, b"k")) == Code.NOT_READY, "B has not seen the published slot"
     at.tell(B, C)
     at.nodes[C].on_peer_view(B, at.placements[B].view)
-    assert not at.nodes[C].handover.closed and isinstance(at.put(C, b"k"), Minted)
+    assert not at.nodes[C].source.closed and isinstance(at.put(C, b"k"), Minted)
 
 
 def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
     """Until then, the other owners may accept writes whose quorum counts the replaced node."""
     at = World(SHARED, {B: [keys(3)]})
-    at.learn(C, View(ends={A: C}))
+    at.learn(C, View(removals={A: C}))
     node = at.nodes[C]
     assert 0 in node.replica.in_doubt and 0 not in node.to_rebuild
     at.tell(B, C)
@@ -741,19 +749,19 @@ def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
 
 def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:
     at = World(SHARED, {B: [keys(3)]})
-    at.learn(C, View(ends={A: C}, slots={0: Slot(LINE, C)}))
+    at.learn(C, View(removals={A: C}, slots={0: Slot(GENERATION_JUMP, C)}))
     at.start(C)
     node = at.nodes[C]
     for doubted in (frozenset({0}), frozenset[int]()):  # as recovery would report it
         node.replica.doubted = doubted
         node.on_placement(at.placements[C])
-        assert node.handover.closed == doubted, "only a doubted partition is closed"
+        assert node.source.closed == doubted, "only a doubted partition is closed"
 
 
 def test_replacement_waits_until_the_present_owners_know_it() -> None:
     at = World(SHARED, {B: [keys(3)]})
-    at.learn(C, View(ends={A: C}))
-    at.nodes[C].on_peer_view(B, View(ends={A: C}))
+    at.learn(C, View(removals={A: C}))
+    at.nodes[C].on_peer_view(B, View(removals={A: C}))
     at.learn(C, View(slots={1: Slot(1, D)}))
     assert at.placements[C].ring.owners(0) == (C, D)
     at.tick(C)
@@ -762,24 +770,26 @@ def test_replacement_waits_until_the_present_owners_know_it() -> None:
 
 def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
     at = World(SHARED, {B: [keys(3)]}, transfer_requests={0: transfer_request(D)})
-    at.learn(C, View(ends={A: C}))
+    at.learn(C, View(removals={A: C}))
     for _ in range(5):
         at.tick(C)
     assert "Offer" not in at.kinds
     at.tell()
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.run(10)
-    assert at.published == [(C, {0: Slot(LINE, C)})], "the transfer request is outdated by then"
+    assert at.published == [(C, {0: Slot(GENERATION_JUMP, C)})], (
+        "the transfer request is outdated by then"
+    )
 
 
-def with_receiver_that_knows_another_ring() -> World:
+def with_target_that_knows_another_ring() -> World:
     at = World(SHARED, {A: [keys(3)]}, transfer_requests={0: transfer_request(C)})
     at.learn(C, View(slots={1: Slot(1, D)}))
     return at
 
 
 def test_move_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
-    at = with_receiver_that_knows_another_ring()
+    at = with_target_that_knows_another_ring()
     at.tick(A)
     assert at.kinds == ["Offer"]
     at.tick(C)
@@ -787,7 +797,7 @@ def test_move_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
 
 
 def test_retries_slow_down_while_the_epochs_stay_different(monkeypatch: pytest.MonkeyPatch) -> None:
-    at = with_receiver_that_knows_another_ring()
+    at = with_target_that_knows_another_ring()
     monkeypatch.setattr(at, "tell", lambda *nodes: None)
     at.run(10 * RETRY_MS // TICK_MS)
     assert 10 <= at.kinds.count("Offer") <= 16

@@ -11,7 +11,7 @@ may hold the only copies, so it first delivers them to the owners by hinted hand
 
 # A grant holds, even across restarts, until the slot's generation changes. Until then the receiver
 # accepts no other slot of that partition. A receiver that has restarted since the `Offer` may have
-# lost data, so it refuses the `Seal`. A removed or replaced node deletes nothing.
+# lost data, so it refuses the `CommitTransfer`. A removed or replaced node deletes nothing.
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
-from dynamo_ray.core.messages.repair import Offer, Offered, Seal, Sealed
+from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.values import value
@@ -36,7 +36,9 @@ ALREADY_OWNED = Refused(
 ALREADY_RECEIVING = Refused(
     Code.NOT_READY, "this node is already receiving another slot of the partition; try again later"
 )
-UNKNOWN_MOVE = Refused(Code.NOT_READY, "this node has no record of the move; offer the slot again")
+UNKNOWN_TRANSFER = Refused(
+    Code.NOT_READY, "this node has no record of the move; offer the slot again"
+)
 LOG_NOT_READY = Refused(
     Code.NOT_READY, "this node cannot write to its log yet; offer the slot later"
 )
@@ -63,19 +65,19 @@ class Grant:
 
 
 @dataclass(slots=True)
-class MoveSession:
+class TransferSession:
     slot: int
     generation: int
     token: bytes
     active_ms: int
 
 
-class Receiver:
+class TransferTarget:
     def __init__(self, replica: Replica, granted: Mapping[int, tuple[int, int]]) -> None:
         self._replica = replica
         self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
-        self._sessions: dict[int, MoveSession] = {}
-        self._sealed: dict[
+        self._sessions: dict[int, TransferSession] = {}
+        self._committed: dict[
             int, bytes
         ] = {}  # partition -> token of the last move sealed in this run
         self._placement: Placement | None = None
@@ -124,41 +126,41 @@ class Receiver:
         return session.slot, session.generation
 
     def on_offer(self, to: Any, message: Offer, now_ms: int) -> list[Effect | Grant]:
-        refused = self._refused(message) if self._replica.lives.begun else LOG_NOT_READY
+        refused = self._refused(message) if self._replica.dots.begun else LOG_NOT_READY
         if refused is not None:
             return [Reply(to, refused)]
         self._tokens += 1
-        token = self._replica.lives.prefix + self._tokens.to_bytes(4, "big")
-        self._sessions[message.partition] = MoveSession(
+        token = self._replica.dots.prefix + self._tokens.to_bytes(4, "big")
+        self._sessions[message.partition] = TransferSession(
             message.slot, message.generation, token, now_ms
         )
         return [Reply(to, Offered(token))]
 
-    def on_seal(self, to: Any, message: Seal) -> list[Effect | Grant]:
+    def on_commit(self, to: Any, message: CommitTransfer) -> list[Effect | Grant]:
         if self._is_complete(message):  # the giver asks whether it may delete its copy
-            return [Reply(to, Sealed())]
+            return [Reply(to, TransferCommitted())]
         session = self._sessions.get(message.partition)
         if session is None or session.token != message.token:
-            return [Reply(to, UNKNOWN_MOVE)]
+            return [Reply(to, UNKNOWN_TRANSFER)]
         refused = self._refused(message)
         if refused is not None:
             return [Reply(to, refused)]
         self._granted[message.partition] = message.slot, message.generation
-        self._sealed[message.partition] = message.token
+        self._committed[message.partition] = message.token
         return [Grant(to, message.partition, message.slot, message.generation)]
 
-    def _is_complete(self, seal: Seal) -> bool:
-        if self._placement is None or self._sealed.get(seal.partition) != seal.token:
+    def _is_complete(self, commit: CommitTransfer) -> bool:
+        if self._placement is None or self._committed.get(commit.partition) != commit.token:
             return False
-        return self._placement.view.generation(seal.slot) >= seal.generation
+        return self._placement.view.generation(commit.slot) >= commit.generation
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
         if not self.is_current(grant):
-            return [Reply(grant.to, UNKNOWN_MOVE)]
+            return [Reply(grant.to, UNKNOWN_TRANSFER)]
         if not is_durable:
             return [Reply(grant.to, GRANT_FAILED)]
         self._replica.doubted -= {grant.partition}
-        return [Reply(grant.to, Sealed(), self._replica.queue.last, durable=True)]
+        return [Reply(grant.to, TransferCommitted(), self._replica.queue.last, durable=True)]
 
     def on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
@@ -177,7 +179,7 @@ class Receiver:
         held = (partition for partition, keys in enumerate(maps) if keys)
         return {one for one in held if one not in owned and not self._was_given_away(one)}
 
-    def _refused(self, message: Offer | Seal) -> Refused | None:
+    def _refused(self, message: Offer | CommitTransfer) -> Refused | None:
         if message.partition in self._replica.owned:
             return ALREADY_OWNED
         promised = self._granted.get(message.partition)
@@ -196,7 +198,7 @@ class Receiver:
                 return False
             del self._sessions[partition]
         placement, me = self._placement, self._replica.node
-        if placement is None or me in placement.view.ends:
+        if placement is None or me in placement.view.removals:
             return False
         return not placement.is_requested(partition, me)
 
@@ -232,8 +234,8 @@ class Receiver:
 
     def _was_given_away(self, partition: int) -> bool:
         # If the receiver has been replaced since, its copies may be lost.
-        to, placement = self._replica.handed_over.get(partition), self._placement
-        return to is not None and placement is not None and not placement.view.ends.get(to)
+        to, placement = self._replica.transferred_to.get(partition), self._placement
+        return to is not None and placement is not None and not placement.view.removals.get(to)
 
     def _keep_for_owners(self, partition: int, key: bytes, state: bytes, changes: Changes) -> None:
         replica, placement = self._replica, self._placement

@@ -17,8 +17,8 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.messages import Merge, Mint, Persist, Wake
 from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
-from dynamo_ray.core.repair.handover import Publish
-from dynamo_ray.core.repair.receive import Grant
+from dynamo_ray.core.repair.transfer_source import Publish
+from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from tests.core.histories import dot, incarnation, node_id, placement, state, version
@@ -47,8 +47,8 @@ def settings_of(ring: Ring) -> Settings:
     return Settings(n=ring.copies, r=1, w=1, partitions=ring.partitions, times=TIMES)
 
 
-def transfer_request(receiver: bytes, generation: int = 0, stamp: bytes = b"1") -> TransferRequest:
-    return TransferRequest(generation, stamp, receiver)
+def transfer_request(target: bytes, generation: int = 0, stamp: bytes = b"1") -> TransferRequest:
+    return TransferRequest(generation, stamp, target)
 
 
 class World:
