@@ -19,7 +19,7 @@ NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
 
 class DynamoError(Exception):
-    """The base class of all errors that dynamo_ray raises."""
+    """The base class of all errors. `retryable` is True if the same call may succeed later."""
 
     retryable = False
 
@@ -36,7 +36,7 @@ def _rebuild(cls: type[DynamoError], args: tuple[Any, ...], state: dict[str, Any
 
 
 class UnavailableError(DynamoError, ConnectionError):
-    """Too few nodes were reachable, so the operation was not applied."""
+    """The operation was not applied: it needs `required` nodes, but only `alive` were reachable."""
 
     retryable = True
 
@@ -75,7 +75,7 @@ class RestoreStoppedError(UnavailableError):
 
 
 class UnsafeChangeError(DynamoError):
-    """A membership change was refused: it would move partitions with fewer than W live copies."""
+    """A membership change was refused, because `partitions` have fewer than `least` live copies."""
 
     def __init__(self, partitions: Sequence[int], least: int) -> None:
         some = ", ".join(map(str, partitions[:5])) + (", …" if len(partitions) > 5 else "")
@@ -88,7 +88,10 @@ class UnsafeChangeError(DynamoError):
 
 
 class OperationTimeoutError(DynamoError, TimeoutError):
-    """An operation timed out. If `maybe_applied` is True, the write may still take effect."""
+    """An operation timed out. If `maybe_applied` is True, the write may still take effect.
+
+    `received` of the `required` replies had arrived. Both are 0 if that is unknown.
+    """
 
     retryable = True
 
@@ -124,7 +127,7 @@ class ConditionFailedError(DynamoError):
 
     `version` is the key's current version number, or 0 if the key does not exist. `value` is its
     value, or None if it does not exist. `value` may also be None after a multi-key call, or if
-    another write has replaced the value in the meantime.
+    another write has replaced the value in the meantime. `expected` is the required version.
     """
 
     def __init__(
@@ -230,7 +233,7 @@ def _how_to_allow(limit: str, size: int) -> str:
 
 
 class KeyTooLargeError(DynamoError, ValueError):
-    """The key is empty or longer than the cluster allows."""
+    """The key is empty, or its `size` in bytes exceeds the `limit` of the cluster."""
 
     def __init__(self, limit: int, size: int) -> None:
         advice = f"; {_how_to_allow('key_bytes', size)}" if size else ""
@@ -242,7 +245,7 @@ class KeyTooLargeError(DynamoError, ValueError):
 
 
 class ValueTooLargeError(DynamoError, ValueError):
-    """The value is longer than the cluster allows."""
+    """The value's `size` in bytes exceeds the `limit` of the cluster."""
 
     def __init__(self, limit: int, size: int) -> None:
         super().__init__(
@@ -270,7 +273,7 @@ class TooManySiblingsError(DynamoError, ValueError):
 
 
 class OverloadedError(DynamoError):
-    """The cluster or the client is overloaded, so the operation was not applied."""
+    """The operation was not applied because of overload. Try again in `retry_after_s` seconds."""
 
     retryable = True
 

@@ -73,7 +73,7 @@ def resolved_bytes(result: Any) -> bytes:
 
 
 def last_write_wins(siblings: Sequence[Sibling[V]]) -> V:
-    """Return the most recently written value. Ties go to the sibling with the greatest dot."""
+    """Return the most recently written value. All readers break ties in the same way."""
     latest = max(sibling.wall_ms for sibling in siblings)
     return [sibling.value for sibling in siblings if sibling.wall_ms == latest][-1]
 

@@ -98,10 +98,12 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         trace: Callable[[Trace], Any] | None = None,
         codec: Any = None,
     ) -> AsyncClient[Any]:
-        """Return a copy of this client with different default options and the same connections.
+        """Return a copy of this client with different default options. Closing either closes both.
 
-        `trace` is called with the Trace of each request before the result is returned. Traced
-        requests are slower, because they wait for a reply from every node that was contacted.
+        `resolver` merges concurrent values, and `codec` converts values, as for `connect`. `trace`
+        is called with the Trace of each request before the result is returned; a synchronous client
+        calls it in its background thread. Traced requests are slower, because they wait for a reply
+        from every node that was contacted.
         """
         other = AsyncClient.__new__(AsyncClient)
         other.__dict__.update(self.__dict__)
@@ -157,7 +159,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 
         By default, the value replaces all current values of the key. With the `context` of a read,
         it replaces only the values that were read. With `context=CONCURRENT`, it is added as a
-        sibling. If `ttl_s` is given, the value expires after that many seconds.
+        sibling (a concurrent value). With `ttl_s`, the value expires after that many seconds.
 
         Raises UnavailableError (nothing was applied), OperationTimeoutError (the write may still
         take effect if `maybe_applied` is True), InvalidContextError, ValueTooLargeError,
@@ -261,7 +263,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
-        """Write many keys and return a Written for each. Raises BatchError if some keys fail."""
+        """Write many keys and return a Written for each. Raises BatchError if some keys fail.
+
+        `contexts` maps keys to the contexts of their reads. Each key is written on its own, as by
+        `put`, so the call is not atomic.
+        """
         valid, invalid = valid_puts(self._coding.encode_all(items))
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, ttl_s, options)
@@ -275,7 +281,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
-        """Delete many keys and return a Written for each. Raises BatchError if some keys fail."""
+        """Delete many keys. `contexts`, the result and the errors are as for `put_many`."""
         valid, invalid = valid_keys(keys)
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, None, options)
@@ -421,7 +427,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_closed: bool) -> str:
     """Return the `repr` of a client, without a request."""
     parts = []
-    with contextlib.suppress(ValueError):  # the charter has a newer format
+    with contextlib.suppress(ValueError):  # the config has a newer format
         parts += [repr(client.session.config.name)] if client else []
     parts += [f"codec={coding.codec.name!r}"] if coding.codec else []
     parts += ["closed"] if is_closed else [] if client else ["not yet connected"]

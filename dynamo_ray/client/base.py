@@ -177,9 +177,9 @@ class BaseClient:
         raise unknown
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
-        """Return what a change of a shared value must have in common with others to join them.
+        """Return the options that changes of a shared value must share to be sent together.
 
-        Also return its overall time limit, if any, and how long it may wait for its turn.
+        Also return the overall time limit of a change, if any, and how long it may be queued.
         """
         traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
         overall_s = traffic.overall_s(timeout_s)

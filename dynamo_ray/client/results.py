@@ -27,7 +27,7 @@ from dynamo_ray.resolvers import Resolver, Sibling, V_co, conflict_of, resolved_
 
 PREVIEW_BYTES, PREVIEW_VALUES = 60, 3
 CONCURRENT = b""
-"""The context for a put that adds a sibling and replaces nothing (rule put-modes)."""
+"""The context for a put that adds a concurrent value (a sibling) and replaces nothing."""
 
 
 class Written(NamedTuple):

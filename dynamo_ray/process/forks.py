@@ -37,7 +37,7 @@ class PerProcess(dict[int, T]):
 
 
 def on_fork(reset: Callable[[], object]) -> None:
-    """Call `reset` in each forked process, at the latest in `notice`. It may be called twice."""
+    """Register `reset` to run in each forked child, possibly twice. See also `notice`."""
     _resets.append(reset)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.client import bulk_write as pouring
+from dynamo_ray.client import bulk_write
 from dynamo_ray.client.bulk_write import (
     Failure,
     Item,
@@ -69,7 +69,7 @@ def test_last_value_of_duplicate_key_wins() -> None:
 def test_retried_write_does_not_replace_later_write_of_same_key() -> None:
     client = Recording()
     client.failures[b"k"] = [UnavailableError(2, 1)]
-    others = [Item(str(i).encode(), b"") for i in range(pouring.BATCH_KEYS)]
+    others = [Item(str(i).encode(), b"") for i in range(bulk_write.BATCH_KEYS)]
     write_items(client, Item(b"k", b"first"), *others, Item(b"k", b"last"))
     assert client.values[b"k"] == [b"last"]
 
@@ -89,8 +89,8 @@ def test_requests_and_bytes_in_flight_are_limited() -> None:
 
     tally = write_items(client, *items())
     assert (tally.objects, tally.bytes) == (5000, 25_000_000)
-    assert client.most_under_way <= pouring.AT_ONCE
-    assert client.most_bytes <= pouring.BATCH_BYTES + 5000
+    assert client.most_under_way <= bulk_write.AT_ONCE
+    assert client.most_bytes <= bulk_write.BATCH_BYTES + 5000
 
 
 def test_items_that_fail_as_unavailable_are_retried() -> None:
@@ -106,13 +106,13 @@ def test_permanent_failures_are_refused_without_retry(monkeypatch: pytest.Monkey
     tally = write_items(client, Item(b"k", b"v"), Refusal("line 2", "no"), Item(b"other", b"v"))
     assert (tally.objects, tally.retried, tally.refused) == (1, 0, 2)
     assert {refusal.where for refusal in tally.refusals} == {"k", "line 2"}
-    monkeypatch.setattr(pouring, "RETRY_FOR_S", -1.0)
+    monkeypatch.setattr(bulk_write, "RETRY_FOR_S", -1.0)
     client.failures[b"k"] = [UnavailableError(2, 1)] * 9
     assert write_items(client, Item(b"k", b"v")).refused == 1
 
 
 def test_all_refusals_are_counted_but_only_some_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pouring, "MAX_REFUSALS", 3)
+    monkeypatch.setattr(bulk_write, "MAX_REFUSALS", 3)
     tally = write_items(Recording(), *(Refusal(str(i), "no") for i in range(10)))
     assert (tally.refused, len(tally.refusals)) == (10, 3)
 
@@ -160,10 +160,10 @@ class Full(Filling):
 def test_bulk_write_without_progress_stops_with_resume_position(
     monkeypatch: pytest.MonkeyPatch, kind: type[Filling]
 ) -> None:
-    monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.3)
+    monkeypatch.setattr(bulk_write, "RETRY_FOR_S", 0.3)
     client = kind()
-    client.room = 20 * pouring.BATCH_KEYS + 100
-    items = [Item(b"%d" % i, b"v") for i in range(1_000_000)]
+    client.room = 20 * bulk_write.BATCH_KEYS + 100
+    items = (Item(b"%d" % i, b"v") for i in range(1_000_000))
     waits = []
     begun = time.monotonic()
     tally = asyncio.run(
@@ -171,14 +171,14 @@ def test_bulk_write_without_progress_stops_with_resume_position(
     )  # type: ignore[arg-type]
     assert type(tally.stopped) is client.lack and any(waits)
     assert time.monotonic() - begun < 10
-    assert tally.objects == client.room and 1 <= tally.left <= pouring.AT_ONCE
+    assert tally.objects == client.room and 1 <= tally.left <= bulk_write.AT_ONCE
     # Resuming at `passed` skips no item and repeats only a few.
     assert all(b"%d" % i in client.values for i in range(tally.passed))
-    assert client.room - tally.passed <= pouring.AT_ONCE * pouring.BATCH_KEYS
+    assert client.room - tally.passed <= bulk_write.AT_ONCE * bulk_write.BATCH_KEYS
 
 
 def test_bulk_write_continues_while_some_items_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.2)
+    monkeypatch.setattr(bulk_write, "RETRY_FOR_S", 0.2)
     client = Recording()
     client.failures[b"10"] = [ValueTooLargeError(1, 2)]
     for i in range(1000, 3000, 100):
@@ -186,16 +186,16 @@ def test_bulk_write_continues_while_some_items_succeed(monkeypatch: pytest.Monke
     tally = write_items(client, *(Item(b"%d" % i, b"v") for i in range(3000)))
     assert (tally.stopped, tally.objects, tally.refused, tally.left) == (None, 2979, 21, 20)
     # Resuming retries the temporary failures, but not the permanent one before them.
-    assert 1000 - pouring.BATCH_KEYS < tally.passed <= 1000
+    assert 1000 - bulk_write.BATCH_KEYS < tally.passed <= 1000
 
 
 def test_items_refused_by_full_cluster_do_not_block_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """One key per batch is refused. Only some of these are retried, alongside new batches."""
-    monkeypatch.setattr(pouring, "BATCH_KEYS", 10)
-    monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.5)
-    client, count = Recording(), 100 * pouring.MAX_RETRY_TASKS
+    monkeypatch.setattr(bulk_write, "BATCH_KEYS", 10)
+    monkeypatch.setattr(bulk_write, "RETRY_FOR_S", 0.5)
+    client, count = Recording(), 100 * bulk_write.MAX_RETRY_TASKS
     new = [b"%d" % i for i in range(5, count, 10)]
     client.failures = {key: [ClusterFullError(2, 0)] * 99 for key in new}
     tally = write_items(client, *(Item(b"%d" % i, b"v") for i in range(count)))

@@ -97,7 +97,7 @@ async def test_refused_value_fails_only_its_key(client, raw, key):
 
 
 @with_both_clients("plain", "exact")
-async def test_foreign_value_names_its_key_and_is_not_updated(client, raw, key):
+async def test_undecodable_value_is_reported_with_its_key_and_not_updated(client, raw, key):
     await raw.put(key, b"\xff")
     with pytest.raises(DecodeError, match=f"codec \"json\" cannot decode '{key}'"):
         _ = (await client.get(key)).value
@@ -134,7 +134,7 @@ async def test_siblings_and_resolvers_have_decoded_values(client, raw, key):
 
 
 @with_both_clients()
-async def test_siblings_of_a_conflict_suit_resolvers_and_are_still_bytes(client, raw, key):
+async def test_siblings_in_a_conflict_error_work_as_bytes_and_in_resolvers(client, raw, key):
     for value in (b"a", b"b"):
         await raw.put(key, value, CONCURRENT, w=3)
     found = await raw.get(key)
@@ -202,7 +202,7 @@ def test_copies_and_pickles_keep_the_codec(blocking):
         assert pickle.loads(pickle.dumps(copy.get(key))).value == [1]
 
 
-def test_own_codec_runs_in_the_callers_thread_and_may_be_random(blocking):
+def test_custom_codec_runs_in_the_callers_thread_and_may_be_nondeterministic(blocking):
     threads = set()
 
     class Salted:
@@ -275,7 +275,7 @@ async def test_failed_condition_shows_the_decoded_value(client, raw, key):
         await client.put(key, {}, if_absent=True)
 
 
-def test_dataclass_without_codec_is_told_its_own_type(blocking):
+def test_error_for_a_dataclass_value_suggests_its_type_as_the_codec(blocking):
     with pytest.raises(WrongTypeError, match="codec=Cart"):
         blocking.with_options(codec=bytes).put("k", make_dataclass("Cart", [])())
 

@@ -71,7 +71,9 @@ class ByItself(Made):
 
 @pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
-def test_contract(cluster: Threaded, kind: type[Made], clause: Clause) -> None:
+def test_each_kind_of_client_passes_the_common_suite(
+    cluster: Threaded, kind: type[Made], clause: Clause
+) -> None:
     async def scenario() -> None:
         make = kind(cluster)
         try:

@@ -14,7 +14,7 @@ SETTINGS = settings_from({"times": {"suspect_s": 9.0, "timeout_s": 0.5}})
 
 
 def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path):
-    async def story():
+    async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             client = await cluster.connect()
 
@@ -28,11 +28,11 @@ def test_given_timeout_limits_an_update_although_it_equals_the_default(tmp_path)
                 await client.update("key", hang, timeout_s=SETTINGS.times.timeout_s)
             assert runtime.monotonic() - began < 1
 
-    run(story())
+    run(scenario())
 
 
 def test_connected_client_follows_a_changed_default(tmp_path):
-    async def story():
+    async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             times = replace(SETTINGS.times, timeout_s=5.0)
@@ -50,4 +50,4 @@ def test_connected_client_follows_a_changed_default(tmp_path):
                 cluster.wake(name)
             assert (await get).value == b"value"
 
-    run(story())
+    run(scenario())

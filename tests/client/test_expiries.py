@@ -30,7 +30,7 @@ def append(value: bytes | None) -> bytes:
     return (value or b"") + b"."
 
 
-def test_expiry_is_computed_from_duration_or_kept_end() -> None:
+def test_expiry_is_computed_from_a_ttl_or_an_absolute_time() -> None:
     assert expiry_of(0, 5000) == 0
     assert expiry_of(1000, 5000) == 6000
     assert expiry_of(TTL_MAX_MS, 5000) == TTL_MAX_MS + 5000

@@ -185,7 +185,7 @@ def test_long_iterator_is_accepted_if_it_fits(client):
     assert items.issuperset(repeat(1, many))
 
 
-def test_only_distinct_keys_count_in_full(monkeypatch):
+def test_repeated_keys_count_less_towards_the_memory_limit(monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: 20 * 10**6)
     keys = list(map(str, range(100_000)))
     assert list(bounds.read_distinct(iter(keys[:50_000] * 4), bounds.KEY_BYTES)) == keys[:50_000]
@@ -201,14 +201,14 @@ def test_shared_values_stop_reading_at_their_own_limit(client, monkeypatch):
         client.shared_dict("d").update(endless(lambda n: (str(n), n)))
 
 
-def test_comparison_reads_no_further_than_it_must(client):
+def test_comparison_with_an_endless_iterator_stops_early(client):
     items, numbers = client.shared_set(fresh()), count()
     items.add(3)
     assert not items.isdisjoint(range(HUGE)) and not items.isdisjoint(numbers)
     assert next(numbers) == 4
 
 
-def test_limit_of_the_process_counts(monkeypatch):
+def test_memory_limit_for_arguments_respects_ulimit(monkeypatch):
     monkeypatch.setattr(bounds.resource, "getrlimit", lambda _: (12345, -1))
     assert bounds.memory_limit() == 12345
 

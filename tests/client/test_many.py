@@ -34,7 +34,7 @@ from tests.client.test_results import longest, state_of
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
 
-class Told:
+class ScriptedSession:
     """A fake session that answers each request at once with `answer(request)`."""
 
     def __init__(self, answer: Callable[[Any], Any], **limits: int) -> None:
@@ -53,7 +53,7 @@ class Told:
         return sizes
 
 
-class Slow(Told):
+class Slow(ScriptedSession):
     """A fake session that answers after 10 ms, so that further operations queue meanwhile."""
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
@@ -61,7 +61,7 @@ class Slow(Told):
         asyncio.get_running_loop().call_later(0.01, on_answer, self._answer(message))
 
 
-def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 10))
 
 
@@ -88,7 +88,7 @@ def test_oversized_keys_and_values_are_never_sent() -> None:
         return PutDone([b"context"] * count)
 
     async def scenario() -> None:
-        session = Told(answer, key_bytes=9, value_bytes=99)
+        session = ScriptedSession(answer, key_bytes=9, value_bytes=99)
         plain = AsyncClient(session)  # type: ignore[arg-type]
         for client in (plain, plain.exact):
             with pytest.raises(ValueTooLargeError, match=r"100 bytes but the limit is 99"):
@@ -107,7 +107,7 @@ def test_oversized_keys_and_values_are_never_sent() -> None:
                 await client.get_many(["a", "ten bytes!"])
             assert session.sizes == [2, 1]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_concurrent_gets_of_same_key_are_merged() -> None:
@@ -128,7 +128,7 @@ def test_concurrent_gets_of_same_key_are_merged() -> None:
         assert all(len(set(one.keys)) == len(one.keys) for one in session.asked)
         assert sum(session.sizes) < 10
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_concurrent_gets_of_large_value_are_merged() -> None:
@@ -140,12 +140,12 @@ def test_concurrent_gets_of_large_value_are_merged() -> None:
         await asyncio.gather(*(client.get("large") for _ in range(20)))
         assert len(session.asked) <= 4
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_batch_get_size_adapts_to_value_size() -> None:
     async def scenario() -> None:
-        session = Told(states_of(40_000))
+        session = ScriptedSession(states_of(40_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
         keys = [b"%d" % i for i in range(400)]
         assert len(await client.get_many(keys)) == 400
@@ -164,7 +164,7 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         await client.get_many([b"%d" % i for i in range(2 * KEYS_PER_REQUEST)])
         assert session.sizes == [KEYS_PER_REQUEST] * 2
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_batch_put_sends_each_part_before_preparing_next() -> None:
@@ -187,12 +187,12 @@ def test_batch_put_sends_each_part_before_preparing_next() -> None:
         await client.put_many({b"%d" % i: b"" for i in range(1500)})
         assert session.left == len(session.sizes) > 2
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_failed_replies_do_not_change_size_estimate() -> None:
     async def scenario() -> None:
-        session = Told(states_of(100_000))
+        session = ScriptedSession(states_of(100_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.get_many([b"a", b"b"])
         before = client._shared.gets._bytes_per_key
@@ -200,7 +200,7 @@ def test_failed_replies_do_not_change_size_estimate() -> None:
         client._shared.gets.settled(GetDone([None, None], [b"", b""], False, failed), 2)
         assert client._shared.gets._bytes_per_key == before
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
@@ -215,7 +215,7 @@ def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
         return GetDone(found, [b""] * count, False, [])
 
     async def scenario() -> None:
-        client = AsyncClient(Told(answer))  # type: ignore[arg-type]
+        client = AsyncClient(ScriptedSession(answer))  # type: ignore[arg-type]
         lane = client._shared.exact_gets if is_exact else client._shared.gets
         columns, options = ([b"there", b"missing"],), BatchOptions(5.0)
         assert len(await lane.many(columns, options)) == 2
@@ -223,17 +223,17 @@ def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
             assert len(await lane.many(([b"a", b"b"],), options)) == 2
         assert len(await lane.many(columns, options)) == 2
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_batch_put_respects_batch_size_limit_of_cluster() -> None:
     async def scenario() -> None:
-        session = Told(lambda m: PutDone([b"c"] * len(m.keys)), batch_bytes=10_000)
+        session = ScriptedSession(lambda m: PutDone([b"c"] * len(m.keys)), batch_bytes=10_000)
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put_many({b"%d" % i: bytes(999) for i in range(30)})
         assert max(session.sizes) <= 10
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("after", [BUSY, Refused(Code.UNAVAILABLE, "nobody")])
@@ -245,7 +245,7 @@ def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refuse
             ([UNKNOWN, after, PutDone([b"c"])], None),
         ):
             left = list(answers)
-            client = AsyncClient(Told(lambda _, left=left: left.pop(0)))  # type: ignore[arg-type]
+            client = AsyncClient(ScriptedSession(lambda _, left=left: left.pop(0)))  # type: ignore[arg-type]
             quick = TimeBudget(None)
             quick.step = lambda: nullcontext(0.01)  # too short for an automatic retry
             writing = client._write_back(b"k", b"v", Found(None, b"seal", False), quick)
@@ -256,7 +256,7 @@ def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refuse
                 await writing
             assert getattr(raised.value, "maybe_applied", False) is (len(answers) > 1)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def type_of(refused: Refused) -> type[Exception]:
@@ -280,7 +280,9 @@ def test_forked_process_uses_distinct_put_ids() -> None:
 
 def test_get_many_merges_siblings_with_the_resolver_of_its_client() -> None:
     async def scenario() -> None:
-        session = Told(lambda message: GetDone([state_of(b"short", b"longer")], [b""], False, []))
+        session = ScriptedSession(
+            lambda message: GetDone([state_of(b"short", b"longer")], [b""], False, [])
+        )
         client = AsyncClient(session, longest)  # type: ignore[arg-type]
         # The key that is too long makes the call repeat itself with the valid keys only.
         with pytest.raises(BatchError) as raised:
@@ -288,4 +290,4 @@ def test_get_many_merges_siblings_with_the_resolver_of_its_client() -> None:
         for found in (raised.value.results, await client.get_many([b"key"])):
             assert found[b"key"].value == b"longer"
 
-    story(scenario)
+    run_scenario(scenario)

@@ -18,7 +18,7 @@ from dynamo_ray.errors import UnavailableError
 DEAD, ALIVE = 4500, 5500
 
 
-class Held:
+class FakeStore:
     """A fake store with 4,500 deleted keys followed by 1,000 live ones.
 
     Every third key is missing when its value is fetched.
@@ -43,7 +43,7 @@ class Held:
 def test_live_keys_behind_many_deleted_ones_need_few_pages(
     monkeypatch: pytest.MonkeyPatch, limit: int | None
 ) -> None:
-    held = Held()
+    held = FakeStore()
     monkeypatch.setattr(ranges, "_page", held.page)
     alive = [b"%04d" % number for number in range(DEAD, ALIVE)]
 
@@ -137,7 +137,7 @@ def test_interrupted_range_read_can_continue(
     monkeypatch: pytest.MonkeyPatch, with_values: bool
 ) -> None:
     """A page that finishes loading after a KeyboardInterrupt is not lost."""
-    held, waited = Held(), 0
+    held, waited = FakeStore(), 0
     monkeypatch.setattr(ranges, "_page", held.page)
 
     async def more(position: ScanCursor) -> list[Any]:

@@ -66,6 +66,6 @@ def test_child_does_not_use_the_state_of_an_ancestor_with_its_process_id():
     assert not table
 
 
-def test_lookup_runs_python_although_the_executable_is_a_server(monkeypatch):
+def test_cluster_lookup_finds_python_if_sys_executable_is_a_web_server(monkeypatch):
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
     assert subprocesses.call("msgpack", "packb", ["text"], 60).returncode == 0

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.client import update_queue
 from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock, UpdateQueue
-from tests.client.test_many import story
+from tests.client.test_many import run_scenario
 from tests.support.loopback import Loopback, run
 
 
@@ -31,7 +31,7 @@ def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:
         assert order == [number for number in range(20) for _ in range(2)]
         assert not turns._waiting and not turns._holders
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_cancelled_update_is_skipped_in_queue() -> None:
@@ -47,10 +47,12 @@ def test_cancelled_update_is_skipped_in_queue() -> None:
         (await asyncio.wait_for(waiting[3], 0.5)).end()
         assert not turns._waiting and not turns._holders
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_slow_update_loses_its_turn_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_update_loses_its_per_key_lock_after_the_time_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(update_queue, "HOLD_S", 0.05)
 
     async def scenario() -> None:
@@ -66,10 +68,10 @@ def test_slow_update_loses_its_turn_after_time_limit(monkeypatch: pytest.MonkeyP
         (await third).end()
         assert not turns._waiting and not turns._holders
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_update_out_of_time_proceeds_without_turn() -> None:
+def test_update_proceeds_without_its_per_key_lock_after_a_timeout() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         with await turns.take(b"hot"):
@@ -83,7 +85,7 @@ def test_update_out_of_time_proceeds_without_turn() -> None:
     asyncio.run(scenario())
 
 
-def test_turn_granted_to_interrupted_thread_is_released() -> None:
+def test_lock_granted_to_an_interrupted_thread_is_released() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
 
@@ -99,7 +101,7 @@ def test_turn_granted_to_interrupted_thread_is_released() -> None:
         await asyncio.sleep(0.01)
         assert not turns._waiting and not turns._holders
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_that_ends_while_it_is_awaited_is_not_kept() -> None:
@@ -113,7 +115,7 @@ def test_lock_that_ends_while_it_is_awaited_is_not_kept() -> None:
         await waiting
         assert UpdateLock(turns, b"hot").try_take()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_new_update_does_not_overtake_a_waiting_one() -> None:
@@ -125,7 +127,7 @@ def test_new_update_does_not_overtake_a_waiting_one() -> None:
         assert not UpdateLock(turns, b"hot").try_take()
         (await waiting).end()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_that_ends_just_before_another_is_queued_is_passed_on() -> None:
@@ -136,10 +138,10 @@ def test_lock_that_ends_just_before_another_is_queued_is_passed_on() -> None:
             assert not following.try_take()
         assert turns.enqueue(following).done()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_halves_of_an_update_take_a_plain_timeout(tmp_path: Path) -> None:
+def test_begin_update_and_write_back_accept_a_timeout_in_seconds(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()

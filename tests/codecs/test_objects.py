@@ -156,7 +156,7 @@ def test_large_array_is_copied_once() -> None:
         (print, "cloudpickle"),
     ],
 )
-def test_value_that_would_change_is_refused(value: Any, advice: str) -> None:
+def test_value_that_would_not_round_trip_is_refused(value: Any, advice: str) -> None:
     with pytest.raises(BadRequestError, match=advice):
         encode({"a": [value]})
 
@@ -206,7 +206,7 @@ def test_invalid_value_is_refused(message: str) -> None:
         decode(INVALID[message])
 
 
-def test_declared_lengths_allocate_nothing() -> None:
+def test_huge_length_fields_allocate_no_memory() -> None:
     data = framed((b"\xdc" + struct.pack(">H", 10_000)) * 500 + bytes(10_000))
     assert peak_bytes(decode, data) < 500_000
 

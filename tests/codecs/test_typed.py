@@ -168,7 +168,9 @@ def test_simple_types_are_stored_as_other_clients_store_them(value: Any, data: b
         (int, 1.5, 1, "int"),
     ],
 )
-def test_wrong_value_is_refused_both_ways(kind: Any, value: Any, stored: Any, message: str) -> None:
+def test_value_of_wrong_type_is_refused_in_encoding_and_decoding(
+    kind: Any, value: Any, stored: Any, message: str
+) -> None:
     with pytest.raises(WrongTypeError, match=message):
         codec(kind).encode(value)
     with pytest.raises(ValueError, match=message):
@@ -191,7 +193,7 @@ Hashed = create_model("Hashed", text=Annotated[str, pydantic.AfterValidator(lamb
         (float, 2**60 + 1, "exactly"),
     ],
 )
-def test_value_that_would_change_is_refused(kind: Any, value: Any, message: str) -> None:
+def test_value_that_would_not_round_trip_is_refused(kind: Any, value: Any, message: str) -> None:
     with pytest.raises(BadRequestError, match=message):
         codec(kind).encode(value)
 
@@ -264,7 +266,7 @@ def test_old_pydantic_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         codec(create_model("Empty"))
 
 
-def test_own_codec_is_checked() -> None:
+def test_custom_codec_is_validated() -> None:
     own = codec(Codec("hex", bytes.fromhex, bytes.hex))
     assert own.name == "hex" and own.decode(own.encode("ff")) == "ff"
     assert codec(own) is own and pickle.loads(pickle.dumps(own)) == own

@@ -161,7 +161,7 @@ class BackgroundLoop:
         return call
 
     def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
-        """Make an operation that is already running a call of `user`. Runs in the event loop.
+        """Track a running operation as a call of the client `user`. Runs in the event loop.
 
         With `resume`, the call awaits `resume(future)` instead of the future itself.
         """

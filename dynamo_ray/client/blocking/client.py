@@ -152,9 +152,9 @@ class Client(ClientAddOns, Generic[V]):
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:
 
-    - `r`: how many owners must answer a read.
+    - `r`: how many of the key's owners (the N nodes that store it) must answer a read.
     - `w`: how many nodes must store a write.
-    - `strict`: count only the key's owners toward the quorum, never stand-ins.
+    - `strict`: count only owners toward the quorum, not nodes that stand in for them.
     - `timeout_s`: how long to wait for the result.
 
     Values are bytes, unless `connect` or `with_options` was given a `codec`.
@@ -290,6 +290,7 @@ class Client(ClientAddOns, Generic[V]):
         self, *, codec: TypedCodec[T], **options: Unpack[CopyOptions]
     ) -> Client[T]: ...
 
+    @documented_like(AsyncClient.with_options)
     def with_options(
         self,
         *,
@@ -301,10 +302,6 @@ class Client(ClientAddOns, Generic[V]):
         trace: Callable[[Trace], Any] | None = None,
         codec: Any = None,
     ) -> Client[Any]:
-        """Return a copy of this client with different default options. Closing either closes both.
-
-        `trace` is called with the Trace of each request, in dynamo_ray's background thread.
-        """
         overrides = {
             "r": None if r is None else quorum_of("r", r),
             "w": None if w is None else quorum_of("w", w),
@@ -324,8 +321,8 @@ class Client(ClientAddOns, Generic[V]):
         """This client without its codec."""
         return self if self._coding is BYTES else self.with_options(codec=bytes)
 
+    @documented_like(AsyncClient.close)
     def close(self, wait_s: float = 1.0) -> None:
-        """Wait up to `wait_s` seconds for operations in flight, then close the connections."""
         wait_s = closing_s_of(wait_s)
         self._shared.is_closed = True
         inner = self._shared.held.pop(os.getpid(), None)

@@ -168,8 +168,8 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
     ) -> ExactWritten:
         """Make the key's value expire `ttl_s` seconds from now, without sending the value again.
 
-        The lifetime is a lease, as with `put`, and the key gets a new version. Pass `if_version` to
-        renew a lock, so that you cannot renew another program's.
+        As with `put`, the value never expires early, and the key gets a new version. Pass
+        `if_version` to renew a lock, so that you cannot renew another program's.
 
         Raises ConditionFailedError if the key is missing, has expired, or has another version than
         `if_version`. Also raises the same errors as `put`.
@@ -300,7 +300,11 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Write many keys, checking each condition separately. Raises BatchError if some fail."""
+        """Write many keys, checking each condition separately. Raises BatchError if some fail.
+
+        `if_versions` maps keys to the versions that they must have. Each key is written on its own,
+        as by `put`, so the call is not atomic.
+        """
         checked, ttl_ms = valid_puts(self._coding.encode_all(items)), ttl_ms_of(ttl_s)
         return await self._write_many(Kind.PUT, checked, ttl_ms, timeout_s, if_versions, if_absent)
 
@@ -311,7 +315,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         if_versions: Mapping[Any, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Delete many keys, checking each condition separately. Raises BatchError if some fail."""
+        """Delete many keys. `if_versions`, the result and the errors are as for `put_many`."""
         checked = valid_items(distinct_keys(keys))
         return await self._write_many(Kind.DELETE, checked, 0, timeout_s, if_versions)
 
@@ -323,7 +327,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         if_versions: Mapping[Any, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Renew many keys, checking each condition separately. Raises BatchError if some fail."""
+        """Renew many keys. `if_versions`, the result and the errors are as for `put_many`."""
         checked, ttl_ms = valid_items(distinct_keys(keys)), renewal_ms_of(ttl_s)
         return await self._write_many(Kind.RENEW, checked, ttl_ms, timeout_s, if_versions)
 

@@ -56,7 +56,7 @@ class _Spans:
         self._tracer = api.get_tracer("dynamo_ray")
         try:
             self._cluster = shared.session.config.name
-        except ValueError:  # the charter has not been received yet
+        except ValueError:  # the config has not been received yet
             self._cluster = ""
 
     async def around(

@@ -27,11 +27,15 @@ OUTCOME_TEXT = {
 class Step:
     """A message that a coordinator sent to a storage node in a traced request, and its outcome.
 
-    - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" (to a proposer).
+    - `node`, `keys`: the node's name, and the number of keys in the message.
+    - `from_ms`, `until_ms`: when it was sent and answered, from the start of the request.
+    - `asks`: the message type: "mint" (create a version), "merge" (store a copy of it), "fetch",
+      "repair", or "operate" (on exact keys).
     - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
       "sent" (repairs get no reply). Failure is "refused", "lost" (the connection broke),
       "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).
       A fetch of exact keys can also end as "unneeded" (a majority had replied) or "deferred".
+    - `why`: the reason for a failure.
     - `hint_for`: if the node stored a write as a stand-in, the owner for which it keeps the copy.
     - `stands_in`: True if the node answered a read as a stand-in.
     - `found`: how many of the requested keys the node has.
@@ -75,6 +79,7 @@ class Step:
 class Attempt:
     """An attempt to send a traced request to a coordinator, with its outcome and steps.
 
+    - `from_ms`, `until_ms`, `said`: when it began and ended, and its outcome in words.
     - `decided_ms`: when the coordinator had enough replies to answer.
     - `answered_ms`: when the answer would have reached the client without tracing. (A traced answer
       is delayed until all steps have finished.)
@@ -95,7 +100,8 @@ class Attempt:
 class Trace:
     """The timeline of one client request. Print it, or call `draw` to choose the width.
 
-    - `keys`: the keys in the request.
+    - `operation`, `keys`: the kind of request, such as "put", and its keys.
+    - `attempts`: one entry for each time that the request was sent to a coordinator.
     - `at_ms`: when the request was sent, in ms since 1970.
     - `took_ms`: the latency of the request.
     - `needed`, `copies`: the required quorum (R, W or a majority) and the replication factor N.

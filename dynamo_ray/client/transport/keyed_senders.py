@@ -62,7 +62,7 @@ class KeyedSenders:
         return None
 
     def to_lend(self) -> Any:
-        """Return the sender that a blocking caller has missed last, or None."""
+        """Return the sender that a blocking caller last found unavailable, or None."""
         channels = self._traffic.session.channels
         channel = channels.for_key(self._missed)
         return self._open_sender(channel) if channel is channels.first_for(self._missed) else None

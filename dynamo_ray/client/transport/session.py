@@ -37,7 +37,7 @@ AVOID_S = 0.2
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
 NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
-# The most permissive limits, used until the charter is known. The cluster still checks sizes.
+# The most permissive limits, used until the config is known. The cluster still checks sizes.
 LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
 Address = tuple[str, int]
@@ -265,12 +265,12 @@ class Session:
 
     @property
     def config(self) -> ClusterConfig:
-        """The cluster's charter, as received from a member.
+        """The cluster config, as received from a member.
 
         Raises ClusterConfigError if it has not been received, or if this release cannot read its
         format.
         """
-        # Reads and writes do not need the charter, so they work even if this raises.
+        # Reads and writes do not need the config, so they work even if this raises.
         if isinstance(self._config, ValueError):
             raise self._config
         return self._config
@@ -328,7 +328,7 @@ class Session:
         try:
             self._config = config = config_from(parsed)
             self.settings = config.settings
-        except ValueError as error:  # the charter of a newer release may have unknown settings
+        except ValueError as error:  # the config of a newer release may have unknown settings
             self._config = error
 
     def _peer_of(self, record: MemberRecord) -> Peer:

@@ -3,7 +3,7 @@
 If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
 is tried in parallel. Resending a put is safe, because nodes recognise its put id. If the first
 attempt of a resent put succeeds after all, the put is sent to its coordinator once more, as a
-retry. That adds the mark that hides a late duplicate (rule one-event).
+retry. That records its put id, which hides a late duplicate (rule one-event).
 
 Retries are limited, so that they do not multiply the load during an outage:
 
@@ -103,7 +103,7 @@ class Attempts(Generic[C]):
         return self._try_next()
 
     def add(self, reachable: Sequence[C]) -> None:
-        """Try those of these coordinators next that the request has not known so far."""
+        """Try next those of the `reachable` coordinators that are new to this request."""
         new = [one for one in reachable if one not in self._coordinators]
         self._coordinators += new
         self._left[:0] = [Attempt(one, self._message) for one in new]
@@ -162,12 +162,8 @@ class Attempts(Generic[C]):
         `reachable` lists the coordinators that the client can reach now, which may include new
         ones.
         """
-        if self.answered:
-            return []
-        if self._unmarked is not None:
-            return self._answer(self._unmarked)
-        if self._retried_rows is not None:
-            return self._end_retry(maybe_applied=True)
+        if self.answered or self._unmarked is not None or self._retried_rows is not None:
+            return self.on_deadline()  # there is a reply already, so do not wait for a better one
         self._silent.append(silent)
         self._left.sort(key=lambda attempt: attempt.coordinator in self._silent)
         self.add(reachable)

@@ -15,7 +15,7 @@ from dynamo_ray.core.membership.ring import NodeId, Ring
 def routing_table(ring: Ring, coordinators: Sequence[MemberRecord]) -> list[str]:
     """Return the name of the best of `coordinators` for each partition.
 
-    That is one beside the earliest owner that has any, because the first owner mints.
+    That is one on the machine of an owner, preferably the first, which creates new versions.
     """
     beside = _beside(ring, coordinators)
     anywhere = [one.name for one in coordinators]

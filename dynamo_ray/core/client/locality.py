@@ -81,7 +81,7 @@ class Locality:
         self._failed_at[name] = now
 
     def on_late(self, now: float) -> None:
-        """Record that a request has left its coordinator for another."""
+        """Record that a request has failed over to another coordinator."""
         self._late_until = min(max(now, self._late_until) + 1, now + 2 * LATE_BURST)
 
     def on_needed(self, name: str, now: float) -> None:
@@ -153,6 +153,6 @@ class Locality:
 
 
 def are_spread(coordinators: Iterable[MemberRecord]) -> bool:
-    """True if these run on several machines, and all name theirs, as earlier releases do not."""
+    """Return whether the coordinators all report their machine, and run on more than one."""
     machines = {record.machine for record in coordinators}
     return len(machines) > 1 and "" not in machines

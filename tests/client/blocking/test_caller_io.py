@@ -98,7 +98,7 @@ def test_most_operations_need_no_event_loop_and_all_are_counted(setup):
     assert all(setup.state(name, b"19") for name in setup.owners(b"19"))
 
 
-def test_operations_that_need_the_state_machine_give_the_usual_results(setup):
+def test_operations_that_fall_back_to_python_give_the_usual_results(setup):
     client, large = setup.client, os.urandom(100_000)
     for number in range(20):
         key = b"%d" % number
@@ -113,7 +113,7 @@ def test_operations_that_need_the_state_machine_give_the_usual_results(setup):
         assert client.get(key).value is None
 
 
-def test_third_owner_is_repaired_after_the_caller_has_left(setup):
+def test_read_repair_reaches_the_third_replica_after_the_call_has_returned(setup):
     setup.client.put("key", b"value", w=3)
     for name in setup.owners(b"key"):
         states = setup.cluster.nodes[name].node.replica.maps[partition_of(b"key", 256)]
@@ -176,7 +176,7 @@ def test_results_are_right_while_the_loop_keeps_evicting_guests(setup, threads, 
     assert setup.server.coordinator._limit.in_progress == 0
 
 
-def test_idle_client_stops_lending_its_coordinator(setup):
+def test_event_loop_takes_back_the_embedded_coordinator_of_an_idle_client(setup):
     wait(lambda: setup.inner.background.loop._waits.on_wait is None)
     assert not setup.requests.sender or not setup.requests.sender.has_loan
 

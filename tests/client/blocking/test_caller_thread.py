@@ -56,7 +56,7 @@ def test_write_of_unknown_outcome_is_repeated_with_its_id_and_stays_unknown(setu
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_update_ends_its_lock_wherever_it_is_interrupted_before_its_change(setup):
+def test_interrupted_update_always_releases_its_per_key_lock(setup):
     answer(setup)
     holders = setup.inner.client._shared.turns._holders
 

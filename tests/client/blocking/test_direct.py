@@ -156,7 +156,7 @@ def test_long_reply_needs_no_event_loop_unless_it_is_very_long(setup):
     assert setup.client.get(str(len(state)))._state == state
 
 
-def test_exact_get_is_the_same_on_both_paths(setup):
+def test_exact_get_is_the_same_on_the_fast_and_the_slow_path(setup):
     one = setup.coordinator
     one.answer = lambda message: ExactDone([0], [7], [b"value"], [1500])
     found = [setup.client.exact.get("key")]
@@ -211,7 +211,7 @@ def test_put_is_retried_at_once_after_connection_loss(setup, monkeypatch):
 
 
 @pytest.mark.parametrize("call", ["put", "put_many"])
-def test_connection_that_closed_while_lent_gets_no_request(setup, call):
+def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call):
     """Otherwise the outcome of the next put would be unknown, although it was never received."""
     setup.run(setup.listener.close())
     time.sleep(0.1)
@@ -350,7 +350,7 @@ def test_call_from_the_background_thread_is_refused(setup):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_forked_child_does_not_use_the_lent_connection(setup):
+def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
     parents = setup.coordinator.connection
     if (child := os.fork()) == 0:
         signal.alarm(20)
@@ -365,7 +365,9 @@ def test_forked_child_does_not_use_the_lent_connection(setup):
 
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
-def test_callers_get_their_own_replies_while_the_loop_keeps_reclaiming(setup, threads, monkeypatch):
+def test_callers_get_their_own_replies_while_the_loop_takes_the_connection_back(
+    setup, threads, monkeypatch
+):
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
     setup.coordinator.answer = lambda message: PutDone(list(message.keys))
     keys = [b"%d" % number for number in range(1500)]

@@ -47,13 +47,13 @@ class ConnectedRay:
         return SimpleNamespace(gcs_address=RAY)
 
     def locate(self, name: str) -> dict[str, Any]:
-        """Look up the cluster in-process, in place of `inquiry.locate`. Hangs after a fork."""
+        """Look up the cluster in-process, like `address_lookup.locate`. Hangs after a fork."""
         while os.getpid() != self.pid:
             time.sleep(1)
         return self.ask(name, RAY)
 
     def ask(self, name: str, ray_address: str) -> dict[str, Any]:
-        """Return the cluster's connection details, in place of the subprocess of `inquiry.ask`."""
+        """Return the connection details, in place of the subprocess of `address_lookup.ask`."""
         assert (name, ray_address) == ("carts", RAY)
         return {
             "charter": self.cluster.config.to_dict(),
@@ -108,7 +108,7 @@ def test_a_forked_process_connects_by_name(
 
 
 @pytest.mark.parametrize("sign", ["threads", "log"])
-def test_fork_is_noticed_without_the_hooks(
+def test_fork_is_detected_without_pythons_fork_hooks(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sign: str
 ) -> None:
     """As if dynamo_ray were first imported after the fork, or the server ran no fork hooks."""

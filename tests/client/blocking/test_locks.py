@@ -48,7 +48,7 @@ def test_lock_is_renewed_in_the_background_and_its_loss_is_reported(client):
         assert lock.wait_lost(60)
 
 
-def test_misuse_is_refused(client):
+def test_misuse_of_a_lock_is_refused(client):
     for options in ({"ttl_s": 0.5}, {"ttl_s": None}, {"wait_s": -1}, {"wait_s": float("nan")}):
         with pytest.raises(BadRequestError, match=next(iter(options))):
             client.exact.lock("misuse", **options)
@@ -76,7 +76,7 @@ def test_closing_the_client_ends_a_wait_and_leaves_the_lock_to_expire(client):
 
 
 @pytest.mark.parametrize("is_entering", [True, False])
-def test_interrupt_at_the_edge_of_the_block_frees_the_lock(client, is_entering):
+def test_interrupt_while_entering_or_leaving_the_with_block_frees_the_lock(client, is_entering):
     lock = client.exact.lock("signal", ttl_s=600, wait_s=60)
     run, calls = lock._exact._run, []
 

@@ -27,10 +27,10 @@ from dynamo_ray.errors import (
     UnavailableError,
 )
 from tests.client.exact.exact_owner import Registers
-from tests.client.test_many import Told
+from tests.client.test_many import ScriptedSession
 
 
-class Owned(Told):
+class RegisterSession(ScriptedSession):
     """A fake session backed by in-memory registers. `instead` can override any reply."""
 
     def __init__(self, instead: Callable[[ClientExact], Any] = lambda message: None) -> None:
@@ -62,7 +62,9 @@ class Owned(Told):
         return [id_ for message in self.asked for id_ in message.ids if id_]
 
 
-def story(owned: Owned, scenario: Callable[[AsyncExactKeys], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(
+    owned: RegisterSession, scenario: Callable[[AsyncExactKeys], Coroutine[Any, Any, None]]
+) -> None:
     async def main() -> None:
         await scenario(AsyncClient(owned).exact)  # type: ignore[arg-type]
 
@@ -85,7 +87,7 @@ def failing(code: Code, times: int, clock: int = 0) -> Callable[[ClientExact], A
 
 
 def test_concurrent_additions_share_requests_with_distinct_ids() -> None:
-    owned = Owned()
+    owned = RegisterSession()
 
     async def scenario(exact: AsyncExactKeys) -> None:
         assert await asyncio.gather(*(exact.add("n") for _ in range(50)))
@@ -93,25 +95,25 @@ def test_concurrent_additions_share_requests_with_distinct_ids() -> None:
         assert len(set(owned.ids)) == 50
         assert not any(message.again for message in owned.asked)
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_expired_operation_id_is_replaced_by_newer_one() -> None:
     """The client's system clock lags, so the owners reject its first operation id as too old."""
     ahead_ms = 1 << 60
     for call in (lambda exact: exact.add("n"), lambda exact: exact.add_many({"n": 1})):
-        owned = Owned(failing(Code.EXPIRED, 1, clock=ahead_ms))
+        owned = RegisterSession(failing(Code.EXPIRED, 1, clock=ahead_ms))
 
         async def scenario(exact: AsyncExactKeys, call: Any = call) -> None:
             assert await call(exact) in (1, {"n": 1})
 
-        story(owned, scenario)
+        run_scenario(owned, scenario)
         times = [int.from_bytes(id_[:8], "big") for id_ in owned.ids]
         assert times[0] < ahead_ms < times[1] and len(times) == 2
 
 
 def test_write_with_expired_ids_is_retried_only_a_few_times() -> None:
-    owned = Owned(failing(Code.EXPIRED, 100))
+    owned = RegisterSession(failing(Code.EXPIRED, 100))
 
     async def scenario(exact: AsyncExactKeys) -> None:
         with pytest.raises(OperationTimeoutError) as caught:
@@ -119,22 +121,22 @@ def test_write_with_expired_ids_is_retried_only_a_few_times() -> None:
         assert not caught.value.maybe_applied
         assert len(owned.asked) == FORGOTTEN_TRIES
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_unknown_outcome_is_raised_without_retry() -> None:
-    owned = Owned(failing(Code.UNKNOWN, 100))
+    owned = RegisterSession(failing(Code.UNKNOWN, 100))
 
     async def scenario(exact: AsyncExactKeys) -> None:
         with pytest.raises(OperationTimeoutError, match="a retry is a new write") as caught:
             await exact.add("n")
         assert caught.value.maybe_applied and len(owned.asked) == 1
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_unavailable_error_states_required_majority() -> None:
-    owned = Owned(lambda message: Refused(Code.UNAVAILABLE, ""))
+    owned = RegisterSession(lambda message: Refused(Code.UNAVAILABLE, ""))
 
     async def scenario(exact: AsyncExactKeys) -> None:
         for call in (exact.get("k"), exact.put("k", b"v")):
@@ -142,22 +144,22 @@ def test_unavailable_error_states_required_majority() -> None:
                 await call
             assert caught.value.required == 2
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_cluster_without_exact_keys_is_reported() -> None:
-    owned = Owned(lambda message: TOO_OLD)
+    owned = RegisterSession(lambda message: TOO_OLD)
 
     async def scenario(exact: AsyncExactKeys) -> None:
         for call in (exact.get("k"), exact.put("k", b"v")):
             with pytest.raises(BadRequestError, match="earlier release, which has no exact keys"):
                 await call
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_update_restarts_after_concurrent_write() -> None:
-    owned = Owned()
+    owned = RegisterSession()
 
     async def scenario(exact: AsyncExactKeys) -> None:
         await exact.put("k", b"0")
@@ -173,11 +175,11 @@ def test_update_restarts_after_concurrent_write() -> None:
         assert seen == [b"0", b"1", b"2", b"3"]
         assert await exact.get("k") == ExactFound(b"3 mine", written.version)
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_update_fails_after_too_many_conflicts() -> None:
-    owned = Owned()
+    owned = RegisterSession()
 
     async def scenario(exact: AsyncExactKeys) -> None:
         found = ExactFound(b"old", 5)
@@ -186,12 +188,12 @@ def test_update_fails_after_too_many_conflicts() -> None:
         with pytest.raises(ConditionFailedError):
             await exact._write_back(*args, UPDATE_TRIES, None, TimeBudget(None))
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 @pytest.mark.parametrize("was_done", [True, False])
 def test_update_with_unknown_outcome_is_retried_with_same_id(was_done: bool) -> None:
-    owned, lost = Owned(), failing(Code.UNKNOWN, 2)
+    owned, lost = RegisterSession(), failing(Code.UNKNOWN, 2)
 
     def instead(message: ClientExact) -> Any:
         answer = lost(message)
@@ -208,14 +210,14 @@ def test_update_with_unknown_outcome_is_retried_with_same_id(was_done: bool) -> 
         assert len(set(owned.ids)) == 1
         assert await exact.get("k") == ExactFound(b"once", 1)
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 @pytest.mark.parametrize("then", [Code.UNKNOWN, Code.UNAVAILABLE, Code.EXPIRED])
 def test_update_that_stays_unknown_is_reported_as_maybe_applied(then: Code) -> None:
     """A retry that fails without effect does not show whether the first attempt was applied."""
     first, later = failing(Code.UNKNOWN, 1), failing(then, 100)
-    owned = Owned(lambda message: first(message) or later(message))
+    owned = RegisterSession(lambda message: first(message) or later(message))
 
     async def scenario(exact: AsyncExactKeys) -> None:
         with pytest.raises(OperationTimeoutError) as caught:
@@ -223,11 +225,11 @@ def test_update_that_stays_unknown_is_reported_as_maybe_applied(then: Code) -> N
         assert caught.value.maybe_applied
         assert len(owned.ids) == 1 + UNKNOWN_TRIES and len(set(owned.ids)) == 1
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)
 
 
 def test_batch_reports_outcome_of_each_key() -> None:
-    owned = Owned()
+    owned = RegisterSession()
 
     async def scenario(exact: AsyncExactKeys) -> None:
         await exact.put("a", b"1")
@@ -238,4 +240,4 @@ def test_batch_reports_outcome_of_each_key() -> None:
         assert (error.version, error.value, error.expected) == (1, b"1", 0)
         assert caught.value.results == {"b": ExactWritten(1)}
 
-    story(owned, scenario)
+    run_scenario(owned, scenario)

@@ -70,12 +70,12 @@ async def hold(lock, seconds=0.0):
         await asyncio.sleep(seconds)
 
 
-def served(story):
+def served(scenario):
     def test(tmp_path):
         async def with_cluster():
             settings = Settings(n=1, r=1, w=1, partitions=2)
             async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
-                await story((await cluster.connect()).exact)
+                await scenario((await cluster.connect()).exact)
 
         run(with_cluster(), 120)
 
@@ -83,7 +83,7 @@ def served(story):
 
 
 @served
-async def test_waiter_does_not_poll_and_enters_at_the_release(exact):
+async def test_waiter_gets_the_lock_on_release_without_polling(exact):
     other = Faulty(exact)
     async with exact.lock("k", ttl_s=600):
         waiter = asyncio.create_task(hold(other.lock()))
@@ -94,7 +94,7 @@ async def test_waiter_does_not_poll_and_enters_at_the_release(exact):
 
 
 @served
-async def test_renewals_keep_the_token_and_a_waiter_gives_up_in_time(exact):
+async def test_lock_renewals_keep_the_fencing_token_and_a_waiter_times_out(exact):
     async with exact.lock("k", ttl_s=1) as lock:
         token, began = lock.version, runtime.monotonic()
         with pytest.raises(LockBusyError) as busy:
@@ -118,7 +118,7 @@ async def test_holder_is_told_before_the_lock_expires_and_keeps_it_while_it_stop
 
 
 @served
-async def test_suspended_holder_knows_of_the_loss_before_its_loop_runs(exact):
+async def test_lock_reports_its_loss_right_after_the_process_was_suspended(exact):
     with pytest.raises(LockLostError), pytest.MonkeyPatch.context() as patch:
         async with exact.lock("k") as lock:
             patch.setattr(runtime, "uptime_s", lambda: runtime.monotonic() + 30)
@@ -126,14 +126,14 @@ async def test_suspended_holder_knows_of_the_loss_before_its_loop_runs(exact):
 
 
 @served
-async def test_lost_replies_cost_neither_the_lock_nor_its_release(exact):
+async def test_lock_is_kept_and_released_despite_lost_replies(exact):
     faults = {name: [lose_reply, omit_value] for name in ("put", "renew", "delete")}
     await hold(Faulty(exact, **faults).lock(wait_s=0), 4)
     assert not any(faults.values()) and not (await exact.get("k")).found
 
 
 @served
-async def test_grant_that_arrives_after_its_expiry_does_not_count(exact):
+async def test_lock_confirmed_after_its_ttl_does_not_count_as_held(exact):
     late = asyncio.create_task(hold(Faulty(exact, put=[delay_reply(4)]).lock(wait_s=0)))
     await asyncio.sleep(0.1)
     async with exact.lock("k"):
@@ -142,7 +142,7 @@ async def test_grant_that_arrives_after_its_expiry_does_not_count(exact):
 
 
 @served
-async def test_broken_lock_neither_renews_nor_releases_that_of_the_next_holder(exact):
+async def test_former_holder_neither_renews_nor_releases_the_lock_of_the_next(exact):
     for seconds in (0, 1.1):
         with pytest.raises(LockLostError) as lost:
             async with exact.lock(f"k{seconds}", ttl_s=3) as lock:
@@ -153,7 +153,7 @@ async def test_broken_lock_neither_renews_nor_releases_that_of_the_next_holder(e
 
 
 @served
-async def test_loss_does_not_hide_an_exception_of_the_block(exact):
+async def test_lost_lock_does_not_hide_an_exception_from_the_with_block(exact):
     with pytest.raises(KeyError) as raised:
         async with exact.lock("k"):
             await exact.delete("k")
@@ -198,7 +198,7 @@ async def test_errors_are_retried_only_while_waiting_can_help(exact):
 
 
 @served
-async def test_expiry_after_the_block_is_no_loss(exact):
+async def test_lock_that_expires_after_its_with_block_raises_no_error(exact):
     async def delay(send):
         await asyncio.sleep(4)
         return await send()

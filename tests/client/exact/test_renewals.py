@@ -27,7 +27,7 @@ OPERATE_FIELDS = 9  # in level 7
 
 
 def test_renewal_keeps_the_value_and_counts_the_lifetime_from_now(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             first = await exact.put("lock", b"mine", ttl_s=5)
@@ -46,11 +46,11 @@ def test_renewal_keeps_the_value_and_counts_the_lifetime_from_now(tmp_path: Path
                     await exact.renew(key, 5)
                 assert not (await exact.get(key)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_renew_many_reports_each_key(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             put = await exact.put_many({"a": b"1", "b": b"2", "c": b"3"})
@@ -67,7 +67,7 @@ def test_renew_many_reports_each_key(tmp_path: Path) -> None:
                 with pytest.raises(BadRequestError, match="ttl_s"):
                     await exact.renew_many(["a"], ttl_s)
 
-    run(story())
+    run(scenario())
 
 
 def test_renewal_is_applied_once_and_makes_a_punctual_lifetime_a_lease() -> None:
@@ -85,7 +85,7 @@ def test_coordinator_rejects_a_malformed_renewal(value, ttl_ms) -> None:
         from_fields(request.KIND, to_fields(request))
 
 
-def test_node_rejects_operations_of_a_later_level() -> None:
+def test_node_rejects_operations_of_a_later_feature_level() -> None:
     request = Operate([b"k"], [0], [99], [None], [None], [0], [ID])
     assert len(to_fields(request)) == OPERATE_FIELDS
     with pytest.raises(BadMessageError, match="feature level"):
@@ -95,14 +95,14 @@ def test_node_rejects_operations_of_a_later_level() -> None:
 def test_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(server, "FIRST_REVISION", Level.REDIS * REVISIONS)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put("lock", b"mine")
             with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
                 await exact.renew("lock", 5)
 
-    run(story())
+    run(scenario())
 
 
 def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, monkeypatch) -> None:
@@ -119,7 +119,7 @@ def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, mon
 
     monkeypatch.setattr(server.NodeServer, "on_message", as_level_7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put("lock", b"mine")
@@ -127,13 +127,13 @@ def test_old_node_rejects_a_renewal_even_if_its_level_is_not_known(tmp_path, mon
                 await exact.renew("lock", 5)
             assert (await exact.get("lock")).value == b"mine"
 
-    run(story())
+    run(scenario())
 
 
 def test_old_coordinator_fails_only_the_renewals(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(encoding, "_EXACT_KINDS", frozenset(range(Kind.SET)))
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             calls = [exact.renew("a", 5) if i % 2 else exact.add("a") for i in range(10)]
@@ -141,4 +141,4 @@ def test_old_coordinator_fails_only_the_renewals(tmp_path: Path, monkeypatch) ->
             assert sorted(results[::2]) == [1, 2, 3, 4, 5]
             assert all("run `dynamo-ray upgrade`" in str(error) for error in results[1::2])
 
-    run(story())
+    run(scenario())

@@ -79,7 +79,7 @@ def coordinator_in_use(cluster):
 
 
 def test_each_kind_of_change_ends_a_wait(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (_, exact, writer):
             seen = []
             for change in (
@@ -96,11 +96,11 @@ def test_each_kind_of_change_ends_a_wait(tmp_path):
             # A caller that missed the delete gets the latest state at once.
             assert await exact.wait("k", after=seen[0].version) == seen[-1]
 
-    run(story())
+    run(scenario())
 
 
-def test_refused_write_and_delete_of_nothing_end_no_wait(tmp_path):
-    async def story():
+def test_wait_ignores_refused_writes_and_deletes_of_an_absent_key(tmp_path):
+    async def scenario():
         async with serving(tmp_path) as (_, exact, writer):
             task = await waiting(exact, timeout_s=15)  # longer than times.timeout_max_s
             began = runtime.monotonic()
@@ -111,13 +111,13 @@ def test_refused_write_and_delete_of_nothing_end_no_wait(tmp_path):
             assert not late.value.maybe_applied
             assert runtime.monotonic() - began == pytest.approx(14.5, abs=0.01)
 
-    run(story())
+    run(scenario())
 
 
 def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
     monkeypatch.setattr(GarbageCollector, "_step", lambda *_: [])  # it may lag behind
 
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             began = runtime.monotonic()
             task = await waiting(exact, after=(await writer.put("k", b"", ttl_s=8)).version)
@@ -126,11 +126,11 @@ def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
             assert 8.16 < runtime.monotonic() - began < 8.16 + PROMPT_S
             assert requests(cluster) - before <= 2
 
-    run(story())
+    run(scenario())
 
 
 def test_invalid_arguments_are_refused(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (_, exact, _):
             for after, timeout_s in ((None, 1), (-1, 1), (0, 0), (0, float("nan")), (0, "1")):
                 with pytest.raises(BadRequestError, match=r"after|timeout_s"):
@@ -138,11 +138,11 @@ def test_invalid_arguments_are_refused(tmp_path):
             with pytest.raises(KeyTooLargeError):
                 await exact.wait("k" * 2000, after=0)
 
-    run(story())
+    run(scenario())
 
 
 def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
-    async def story():
+    async def scenario():
         few = Settings(partitions=2, limits=Limits(in_flight=16))
         async with serving(tmp_path, few) as (cluster, exact, writer):
             keys = [f"k{i % 1200}" for i in range(2400)]
@@ -162,11 +162,11 @@ def test_idle_waits_cost_no_requests_and_leave_nothing_behind(tmp_path):
             await asyncio.sleep(0.1)
             assert watched(cluster) == watched_at_nodes(cluster) == 0
 
-    run(story())
+    run(scenario())
 
 
 def test_watches_of_a_client_that_vanished_are_dropped(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, _, _):
             client = await cluster.connect()
             task = await waiting(client.exact)
@@ -174,7 +174,7 @@ def test_watches_of_a_client_that_vanished_are_dropped(tmp_path):
             await until(lambda: not watched(cluster) and not watched_at_nodes(cluster), 13)
             task.cancel()
 
-    run(story())
+    run(scenario())
 
 
 async def owner_is_killed(cluster):
@@ -232,7 +232,7 @@ async def all_slots_move(cluster):
     ],
 )
 def test_wait_is_idle_again_after_a_fault_and_then_wakes_promptly(tmp_path, fault):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact, after=(await writer.put("k", b"old")).version)
             await fault(cluster)
@@ -241,22 +241,22 @@ def test_wait_is_idle_again_after_a_fault_and_then_wakes_promptly(tmp_path, faul
             await writer.put("k", b"new")
             assert (await asyncio.wait_for(task, PROMPT_S)).value == b"new"
 
-    run(story())
+    run(scenario())
 
 
-def test_wait_for_an_absent_key_follows_its_partition(tmp_path):
-    async def story():
+def test_wait_for_an_absent_key_survives_the_transfer_of_its_partition(tmp_path):
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact)
             await all_slots_move(cluster)
             await writer.put("k", b"v")
             assert (await asyncio.wait_for(task, 1.1)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_change_between_the_read_and_the_watch_is_not_missed(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, _, writer):
             client = await cluster.connect()
             client._shared.waits._machine._retry_at = runtime.monotonic() + 1
@@ -265,23 +265,23 @@ def test_change_between_the_read_and_the_watch_is_not_missed(tmp_path):
             assert not watched(cluster) and not task.done()
             assert (await asyncio.wait_for(task, 0.5 + PROMPT_S)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_poll_through_ray_does_not_occupy_a_thread_of_the_actor(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, _, _):
             poll, replies = ClientPoll(bytes(16), 1, True, [b"k"], [0]), []
             cluster.coordinators["c1"].submit(poll.KIND, [0, *to_fields(poll)], replies.append)
             assert [reply.pause_ms for reply in replies] == [200] and watched(cluster) == 1
 
-    run(story())
+    run(scenario())
 
 
-def test_owner_that_hangs_counts_as_changed(tmp_path):
+def test_wait_ends_if_one_replica_reports_a_write_and_another_hangs(tmp_path):
     """The coordinator hears of the write from one owner only, because the other one then hangs."""
 
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact)
             _, second, third = (cluster.nodes[name] for name in cluster.owners_of(b"k"))
@@ -291,11 +291,11 @@ def test_owner_that_hangs_counts_as_changed(tmp_path):
             cluster.hang(second.record.name)
             assert (await asyncio.wait_for(task, SETTINGS.times.suspect_s + 0.5)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_stale_owner_causes_no_polling(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             stale = cluster.owners_of(b"k")[2]
             await writer.put("k", b"old")
@@ -307,20 +307,20 @@ def test_stale_owner_causes_no_polling(tmp_path):
             await writer.put("k", b"newest")
             assert (await asyncio.wait_for(task, PROMPT_S)).value == b"newest"
 
-    run(story())
+    run(scenario())
 
 
 def test_time_out_that_is_shorter_than_a_read_does_not_blame_the_cluster(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (_, exact, _):
             with pytest.raises(OperationTimeoutError, match="not seen to change after version 0"):
                 await exact.wait("k", after=0, timeout_s=1e-6)
 
-    run(story())
+    run(scenario())
 
 
 def test_time_out_without_a_majority_says_that_the_key_is_unavailable(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, _):
             task = await waiting(exact, timeout_s=6)
             for name in ("n1", "n2"):
@@ -329,7 +329,7 @@ def test_time_out_without_a_majority_says_that_the_key_is_unavailable(tmp_path):
             with pytest.raises(UnavailableError):
                 await task
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("lacks", ["node level", "coordinator level", "memory"])
@@ -340,7 +340,7 @@ def test_wait_polls_slowly_if_the_cluster_cannot_watch(tmp_path, monkeypatch, la
         member = node if lacks == "node level" else coordinator
         monkeypatch.setattr(member, "FIRST_REVISION", Level.REDIS * REVISIONS)
 
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
             task = await waiting(exact)
             await asyncio.sleep(3)
@@ -348,11 +348,11 @@ def test_wait_polls_slowly_if_the_cluster_cannot_watch(tmp_path, monkeypatch, la
             await writer.put("k", b"v")
             assert (await asyncio.wait_for(task, 1.1)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, _, writer):
             channel = await embedded_channel(cluster.config, cluster.secrets, cluster.view())
             session = Session([], None, {"here": channel})
@@ -362,11 +362,11 @@ def test_client_that_coordinates_its_own_requests_can_wait(tmp_path):
                 await writer.put("k", b"v")
                 assert (await asyncio.wait_for(task, PROMPT_S)).found
 
-    run(story())
+    run(scenario())
 
 
 def test_close_ends_only_the_waits_of_that_client_and_does_not_wait(tmp_path):
-    async def story():
+    async def scenario():
         async with serving(tmp_path) as (cluster, _, writer):
             one, other = [(await cluster.connect())._share() for _ in range(2)]
             closed, kept = await waiting(one.exact), await waiting(other.exact)
@@ -376,7 +376,7 @@ def test_close_ends_only_the_waits_of_that_client_and_does_not_wait(tmp_path):
             await writer.put("k", b"v")
             assert (await asyncio.wait_for(kept, PROMPT_S)).found
 
-    run(story())
+    run(scenario())
 
 
 # ---- the blocking client, in real time

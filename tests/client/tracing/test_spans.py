@@ -77,7 +77,7 @@ def test_operations_create_spans_under_span_of_caller(
 def test_spans_show_error_type_and_steps_of_replicas(
     tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = (await cluster.connect())._share()
             await client.with_options(trace=as_spans).put("k", b"v")
@@ -99,7 +99,7 @@ def test_spans_show_error_type_and_steps_of_replicas(
             assert get.status.status_code is StatusCode.ERROR
             assert (get.attributes or {})["error.type"] == "UnavailableError"
 
-    run(story())
+    run(scenario())
 
 
 def test_operations_are_not_traced_without_provider() -> None:

@@ -13,7 +13,7 @@ from dynamo_ray.client.transport.batching import MAX_IN_FLIGHT, Batch, BatchOpti
 from dynamo_ray.core.messages.messages import Code, Refused
 
 
-class Line:
+class FakeSender:
     """A fake sender that records batches and lets the test answer them.
 
     If `patient` is true, a timeout starts when the batch is sent and not when it is queued.
@@ -95,13 +95,13 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 10))
 
 
 def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
     async def scenario() -> None:
-        line = Line()
+        line = FakeSender()
         line.batch.add((b"first",))
         assert line.sizes == [1], "the first operation should be sent at once"
         for number in range(9):
@@ -111,12 +111,12 @@ def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
         await asyncio.sleep(0)
         assert line.sizes == [1, 9]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
     async def scenario() -> None:
-        line = Line()
+        line = FakeSender()
         futures = []
         for number in range(20):
             futures.append(line.batch.add((number,)))
@@ -127,12 +127,12 @@ def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
         assert line.sizes == [1] * MAX_IN_FLIGHT + [20 - MAX_IN_FLIGHT]
         assert [future.done() for future in futures] == [False, True] + [False] * 18
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
     async def scenario() -> None:
-        line = Line(timeout_s=10.0)
+        line = FakeSender(timeout_s=10.0)
         await line.fill()
         assert all(left_s == pytest.approx(10.0, abs=1.0) for _, left_s, _ in line.sent)
         line.batch.add(("waits",))
@@ -145,12 +145,12 @@ def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
         assert rows == [("waits",), ("waits less",)]
         assert 7.0 < left_s < 9.71
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_operation_close_to_timeout_is_sent_separately() -> None:
     async def scenario() -> None:
-        line = Line(timeout_s=1.0)
+        line = FakeSender(timeout_s=1.0)
         await line.fill()
         line.batch.add(("old",))
         await asyncio.sleep(0.5)
@@ -162,14 +162,14 @@ def test_operation_close_to_timeout_is_sent_separately() -> None:
         assert (old[0], fresh[0]) == ([("old",)], [("fresh",)])
         assert old[1] < 0.51 and fresh[1] > 0.9
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("later", [False, True])
 def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
 
     async def scenario() -> None:
-        line = Line(timeout_s=1.0 if later else 0.1)
+        line = FakeSender(timeout_s=1.0 if later else 0.1)
         await line.fill()
         waiting = line.batch.add(("waits",))
         if later:
@@ -186,14 +186,14 @@ def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
             await asyncio.sleep(0.01)
             assert line.sent[-1][0] == [("comes later",)]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_patient_operation_waits_while_others_are_answered() -> None:
+def test_operation_with_default_timeout_stays_queued_while_replies_arrive() -> None:
     """With the default timeout, an operation's time starts only when it is sent."""
 
     async def scenario() -> None:
-        line = Line(timeout_s=0.2, patient=True)
+        line = FakeSender(timeout_s=0.2, patient=True)
         await line.fill()
         waiting = [line.batch.add((number,)) for number in range(3)]
         for _ in range(4):
@@ -205,12 +205,12 @@ def test_patient_operation_waits_while_others_are_answered() -> None:
         rows, left_s, _ = line.sent[-1]
         assert (rows, left_s) == ([(0,), (1,), (2,)], 0.2)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_operations_without_room_are_sent_later_in_order() -> None:
+def test_operations_held_by_flow_control_are_sent_later_in_order() -> None:
     async def scenario() -> None:
-        line = Line()
+        line = FakeSender()
         line.room = False
         futures = [line.batch.add((number,)) for number in range(5)]
         await asyncio.sleep(0.01)
@@ -220,14 +220,14 @@ def test_operations_without_room_are_sent_later_in_order() -> None:
         line.held.pop()()
         assert [rows for rows, _, _ in line.sent] == [[(1,), (2,), (3,), (4,)]]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
     """A program that submits many operations can block the loop for longer than their timeout."""
 
     async def scenario() -> None:
-        line = Line(timeout_s=0.1, patient=True)
+        line = FakeSender(timeout_s=0.1, patient=True)
         await line.fill()
         waiting = line.batch.add(("waits",))
         await asyncio.sleep(0.01)
@@ -236,12 +236,12 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
         await asyncio.sleep(0.2)
         assert line.sent[-1][0] == [("waits",)] and not waiting.done()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_permanently_slow_event_loop_still_refuses_operation() -> None:
     async def scenario() -> None:
-        line = Line(timeout_s=0.1)
+        line = FakeSender(timeout_s=0.1)
         await line.fill()
         waiting = line.batch.add(("waits",))
         while not waiting.done():
@@ -249,4 +249,4 @@ def test_permanently_slow_event_loop_still_refuses_operation() -> None:
             time.sleep(0.08)
         assert waiting.result().code == Code.OVERLOADED
 
-    story(scenario)
+    run_scenario(scenario)

@@ -14,7 +14,7 @@ from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
 from dynamo_ray.wire.errors import Failure
-from tests.client.test_many import story
+from tests.client.test_many import run_scenario
 
 PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
 DONE = PutDone([b"context"])
@@ -76,7 +76,7 @@ def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> Non
         await asyncio.sleep(0.21)
         assert replies == [DONE]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
@@ -90,7 +90,7 @@ def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
             await asyncio.sleep(0.01)
         assert [reply.code for reply in replies] == [Code.UNKNOWN]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_request_refused_as_expired_is_resent_after_clock_update() -> None:
@@ -105,4 +105,4 @@ def test_request_refused_as_expired_is_resent_after_clock_update() -> None:
         one.answer(DONE)
         assert replies == [DONE]
 
-    story(scenario)
+    run_scenario(scenario)

@@ -19,7 +19,8 @@ from dynamo_ray.errors import (
     OverloadedError,
     UnavailableError,
 )
-from tests.client.test_many import Told, story
+from tests.client.test_many import ScriptedSession, run_scenario
+from tests.support.loopback import run
 
 BUSY = Refused(Code.OVERLOADED, "busy")
 ONE_BUSY = Failure(0, Code.OVERLOADED, 2, 0, "busy")
@@ -76,7 +77,7 @@ def test_load_beyond_timeout_is_processed_without_errors(most: int) -> None:
         else:
             assert session.refused and sorted(session.order) == sorted(keys)
 
-    story(scenario)
+    run(scenario())
 
 
 def test_single_put_is_not_starved_by_batch_calls() -> None:
@@ -95,10 +96,10 @@ def test_single_put_is_not_starved_by_batch_calls() -> None:
         await asyncio.gather(*long)
         assert session.order.index(b"key") - before < 450, "the put waited for half of all keys"
 
-    story(scenario)
+    run(scenario())
 
 
-def test_batches_waiting_for_room_do_not_block_each_other() -> None:
+def test_batches_held_by_flow_control_do_not_block_each_other() -> None:
     """Two waiting batches must not requeue each other forever within one loop iteration."""
 
     async def scenario() -> None:
@@ -108,7 +109,7 @@ def test_batches_waiting_for_room_do_not_block_each_other() -> None:
             *(one.put(b"%d" % i, bytes(10_000)) for i in range(300) for one in both)
         )
 
-    story(scenario)
+    run(scenario())
 
 
 def test_put_with_short_timeout_raises_overloaded_under_load() -> None:
@@ -128,7 +129,7 @@ def test_put_with_short_timeout_raises_overloaded_under_load() -> None:
         for one in flood:
             one.cancel()
 
-    story(scenario)
+    run(scenario())
 
 
 def test_default_timeout_grows_while_replies_are_slow() -> None:
@@ -147,9 +148,13 @@ def test_default_timeout_grows_while_replies_are_slow() -> None:
         await client.put(b"first", bytes(150_000))
         await client.put(b"second", bytes(300_000))
         await client.put(b"third", b"small", timeout_s=0.3)
-        assert timeouts[0] == 0.2 and timeouts[1] >= 0.6 and timeouts[2] <= 0.3
+        assert (
+            timeouts[0] == 0.2
+            and timeouts[1] >= 0.6
+            and timeouts[2] == pytest.approx(0.3, abs=1e-5)
+        )
 
-    story(scenario)
+    run(scenario())
 
 
 def test_unanswered_puts_all_fail_soon() -> None:
@@ -164,7 +169,7 @@ def test_unanswered_puts_all_fail_soon() -> None:
         assert asyncio.get_running_loop().time() - began < 5.0
         assert {type(end) for end in ends} == {OperationTimeoutError, OverloadedError}
 
-    story(scenario)
+    run(scenario())
 
 
 def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +184,7 @@ def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
         assert {type(error) for error in errors} == {OverloadedError}
         assert 50 < len(ends) - len(errors) < 450
 
-    story(scenario)
+    run(scenario())
 
 
 def test_client_of_other_event_loop_is_refused_and_sends_nothing() -> None:
@@ -194,8 +199,8 @@ def test_client_of_other_event_loop_is_refused_and_sends_nothing() -> None:
             with pytest.raises(ValueError, match=r"another event loop.*connect_async"):
                 await call
 
-    story(first)
-    story(second)
+    run_scenario(first)
+    run_scenario(second)
     assert not sent.order
 
 
@@ -208,7 +213,7 @@ def test_closed_client_raises_closed_error() -> None:
         with pytest.raises(ClosedError):
             await client.put(b"k", b"v")
 
-    story(scenario)
+    run(scenario())
 
 
 async def _soon(timeout_s: float) -> None:
@@ -219,12 +224,12 @@ def test_write_with_unknown_outcome_is_not_retried() -> None:
 
     async def scenario() -> None:
         answers = [BUSY, Refused(Code.UNKNOWN, "late"), BUSY, BUSY]
-        session = Told(lambda _: answers.pop(0))
+        session = ScriptedSession(lambda _: answers.pop(0))
         with pytest.raises(OperationTimeoutError) as caught:
             await AsyncClient(session).put(b"k", b"v")  # type: ignore[arg-type]
         assert caught.value.maybe_applied and len(session.asked) == 2
 
-    story(scenario)
+    run(scenario())
 
 
 @pytest.mark.parametrize("timeout_s", [None, 0.1])
@@ -242,7 +247,7 @@ def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | Non
         assert set(kinds) == {OperationTimeoutError, OverloadedError}
         assert kinds[0] == OperationTimeoutError and kinds[-1] == OverloadedError
 
-    story(scenario)
+    run(scenario())
 
 
 def test_batch_call_continues_while_replies_arrive() -> None:
@@ -255,10 +260,10 @@ def test_batch_call_continues_while_replies_arrive() -> None:
         with pytest.raises(BatchError):
             await client.put_many(items, timeout_s=0.3)
 
-    story(scenario)
+    run(scenario())
 
 
-class Partly:
+class PartlyBusySession:
     """A fake session that refuses the keys in `busy` as overloaded and accepts all others."""
 
     def __init__(self, busy: set[bytes], then: Any = None, timeout_s: float = 2.0) -> None:
@@ -286,7 +291,7 @@ class Partly:
 def test_only_keys_refused_for_overload_are_resent() -> None:
 
     async def scenario() -> None:
-        session = Partly({b"1", b"3"})
+        session = PartlyBusySession({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put(b"first", b"alone, so that the others leave together")
         puts = [asyncio.ensure_future(client.put(b"%d" % i, b"v")) for i in range(5)]
@@ -300,12 +305,12 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
             assert one.keys == [b"1", b"3"]
             assert one.put_ids == [first.put_ids[0], first.put_ids[2]]
 
-    story(scenario)
+    run(scenario())
 
 
 def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
     async def scenario() -> None:
-        session = Partly({b"1", b"3"})
+        session = PartlyBusySession({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
         asyncio.get_running_loop().call_later(0.2, session.busy.clear)
         keys = [b"%d" % i for i in range(5)]
@@ -315,7 +320,7 @@ def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
         assert [one.context for one in written.values()] == keys
         assert list(found) == keys and len(each) == 4
 
-    story(scenario)
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -329,7 +334,7 @@ def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
 )
 def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Exception]) -> None:
     async def scenario() -> None:
-        session = Partly({b"1"}, then)
+        session = PartlyBusySession({b"1"}, then)
         client = AsyncClient(session)  # type: ignore[arg-type]
         with pytest.raises(BatchError) as caught:
             await client.put_many(dict.fromkeys([b"0", b"1", b"2"], b"v"), timeout_s=0.3)
@@ -338,7 +343,7 @@ def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Ex
         assert type(error) is kind
         assert getattr(error, "maybe_applied", True), "the put may have been applied"
 
-    story(scenario)
+    run(scenario())
 
 
 def test_overloaded_cluster_is_retried_beyond_default_timeout(
@@ -348,7 +353,7 @@ def test_overloaded_cluster_is_retried_beyond_default_timeout(
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        session = Partly({b"k"}, timeout_s=0.4)
+        session = PartlyBusySession({b"k"}, timeout_s=0.4)
         client = AsyncClient(session)  # type: ignore[arg-type]
         loop.call_later(0.9, session.busy.clear)
         assert (await client.put(b"k", b"v")).context == b"k"
@@ -360,7 +365,7 @@ def test_overloaded_cluster_is_retried_beyond_default_timeout(
         with pytest.raises(OverloadedError):
             await client.put(b"k", b"v", timeout_s=0.05)
 
-    story(scenario)
+    run(scenario())
 
 
 class Deferred(Slow):
@@ -406,7 +411,7 @@ def test_operations_over_memory_limit_of_client_are_refused(
         at_once = (client.put(b"%d" % i, bytes(10_000)) for i in range(1000))
         assert len(await asyncio.gather(*at_once)) == 1000, "one burst should be accepted"
 
-    story(scenario)
+    run(scenario())
 
 
 def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
@@ -426,7 +431,7 @@ def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
         await client.put(b"k", b"v")
         assert not client._shared.traffic.held
 
-    story(scenario)
+    run(scenario())
 
 
 def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
@@ -445,4 +450,4 @@ def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
             assert any(isinstance(end, BatchError) for end in ends) is is_too_much
             assert not client._shared.traffic.held and not client._shared.traffic.calls
 
-    story(scenario)
+    run(scenario())

@@ -145,7 +145,7 @@ def test_few_requests_are_resent_early_while_all_coordinators_stall(monkeypatch)
 
 
 @pytest.mark.parametrize("trip_s", [0.005, 0.04])
-def test_concurrent_callers_stay_in_c_at_clients_and_coordinators(monkeypatch, trip_s):
+def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeypatch, trip_s):
     with cluster_of(6, 2, between_zones_s=trip_s) as cluster:
         make_busy(cluster)
         load = Load(cluster, callers=12)

@@ -22,7 +22,7 @@ from tests.support.loopback import run_for_real as run
 
 def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             session = client.session
@@ -34,7 +34,7 @@ def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) 
             with pytest.raises(ValueError, match="of_tomorrow_s"):
                 _ = session.config
 
-    run(story())
+    run(scenario())
 
 
 def test_session_looks_up_cluster_restarted_on_new_ports(
@@ -43,7 +43,7 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
     """All members have new addresses. A failed lookup is repeated after a pause."""
     monkeypatch.setattr(sessions, "FIND_S", 0.2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         before, after = Loopback(tmp_path / "before"), Loopback(tmp_path / "after")
         after.config, after.secrets = before.config, before.secrets
         lookups: list[float] = []
@@ -75,11 +75,11 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
             assert min(b - a for a, b in pairwise(lookups)) >= 0.2
             await client.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_cancelled_open_closes_a_connection_that_is_in_its_handshake() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
         silent = await asyncio.start_server(lambda *pair: accepted.put_nowait(pair), "127.0.0.1")
         async with silent, asyncio.timeout(10):
@@ -94,4 +94,4 @@ def test_cancelled_open_closes_a_connection_that_is_in_its_handshake() -> None:
                 await reader.read()
                 assert reader.at_eof()
 
-    run(story())
+    run(scenario())

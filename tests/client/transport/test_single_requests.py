@@ -114,7 +114,7 @@ def one_connection(client: AsyncClient) -> Any:
     return channel.connection
 
 
-def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
@@ -136,7 +136,7 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
             assert puts[0].put_ids != puts[1].put_ids
             assert gets == [ClientGet([b"key"], RequestOptions(1, False)), ClientGet([b"key"])]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -149,7 +149,7 @@ def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None
             assert (await client.put("key", b"value")).context == b"context"
             assert len({put.put_ids[0] for put in one.asked}) == 1 and not replies
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -161,7 +161,7 @@ def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
             with pytest.raises(KeyTooLargeError):
                 await client.put("key", b"value")
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -188,7 +188,7 @@ def test_put_is_retried_with_same_id_after_connection_loss(
                 await client.put("key", b"value")
             assert caught.value.maybe_applied
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -205,7 +205,7 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> No
             with pytest.raises(OperationTimeoutError):
                 await client.put("key", b"value")
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -226,7 +226,7 @@ def test_timeout_is_extended_while_replies_are_slow(
             one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await put).context == b"context"
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -243,7 +243,7 @@ def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
             await named.put("key", b"value")
             assert one.expires_ms == [8000, 4000]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -259,7 +259,7 @@ def test_idle_fast_path_discards_its_latency_estimate() -> None:
             await client.put("key", b"value")
             assert line.single_requests.sender is not None
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -276,7 +276,7 @@ def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.Monke
                 carried.append(sender.latencies()[0])
             assert carried == [0, 1]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -293,7 +293,7 @@ def test_departing_coordinator_still_answers_pending_put(is_fast: bool) -> None:
             assert (await put).context == b"context" and len(one.asked) == 1
             await until(lambda: not channel.connected)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -308,7 +308,7 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
             one.answer = lambda message: PUT_DONE
             assert (await client.put("key", b"value")).context == b"context"
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -321,7 +321,7 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
             sizes = [len(message.keys) for message in one.asked]
             assert sizes == [1, 49] * 20
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -340,7 +340,7 @@ def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> Non
             assert [len(message.keys) for message in one.asked] == [1] + [10] * 5
             assert (client._shared.single_requests.sender is not None) == is_fast
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane
@@ -355,7 +355,7 @@ def test_client_of_other_event_loop_is_refused() -> None:
                 await asyncio.to_thread(asyncio.run, strange())
             assert not one.asked
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 class FakeConnection:
@@ -419,7 +419,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
                 assert sender.detach() or odd.pop()
         assert 5000 < good < 15_000
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @lane

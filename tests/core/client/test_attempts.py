@@ -147,7 +147,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
 
 
 @pytest.mark.parametrize("end", ["marked", "refused", "lost", "silent", "late"])
-def test_first_attempt_that_succeeds_after_a_retry_was_sent_gets_its_mark(end: str) -> None:
+def test_put_that_succeeds_after_its_retry_was_sent_is_marked_as_duplicated(end: str) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
     attempts, marked = Attempts(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
     attempts.start()
@@ -163,7 +163,7 @@ def test_first_attempt_that_succeeds_after_a_retry_was_sent_gets_its_mark(end: s
     assert out == [Answered(marked if end == "marked" else DONE)]
 
 
-def test_stored_puts_get_their_marks_although_their_batch_has_an_invalid_key() -> None:
+def test_resent_puts_are_marked_as_duplicated_despite_an_invalid_key() -> None:
     failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
     attempts, marked = Attempts(THREE, ["c1", "c2"]), PutDone([None, b"L+", b"M+"], failures)
     attempts.start()
@@ -184,7 +184,7 @@ def test_stored_put_is_not_reported_as_failed_because_its_repetition_was_refused
 
 
 @pytest.mark.parametrize(("pool", "request_"), [(["c1"], PUT), (["c1", "c2"], PUT_AGAIN)])
-def test_put_that_was_sent_once_or_has_its_mark_is_answered_at_once(pool, request_) -> None:
+def test_put_that_was_sent_once_or_stored_as_a_retry_is_answered_at_once(pool, request_) -> None:
     attempts = Attempts(PUT, pool)
     attempts.start()
     attempts.on_silence("c1")
@@ -331,7 +331,7 @@ def test_unavailable_put_is_not_retried_where_it_was_tried_before() -> None:
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_degraded_mark_of_key_comes_from_the_answer_with_its_value(
+def test_degraded_flag_of_key_comes_from_the_answer_with_its_value(
     strict: bool, again: bool
 ) -> None:
     """Older releases flag a whole answer as degraded, rather than single keys.
@@ -480,7 +480,7 @@ def test_maybe_applied_exact_write_is_retried_with_again_flag() -> None:
     assert attempts.on_reply(WRITTEN, AGAIN) == [Answered(WRITTEN)]
 
 
-def test_unrecorded_refusal_of_exact_write_waits_for_other_attempt() -> None:
+def test_failed_condition_is_not_final_while_another_attempt_is_in_flight() -> None:
     """c2 may still apply the write after c1 has found that its condition does not hold."""
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
@@ -498,7 +498,7 @@ def test_exact_write_is_unknown_if_other_attempt_is_not_answered() -> None:
     assert [failure.code for failure in answered.reply.failures] == [Code.UNKNOWN]
 
 
-def test_exact_refusal_is_final_if_recorded_or_request_sent_once() -> None:
+def test_failed_condition_is_final_if_owners_stored_it_or_it_was_sent_once() -> None:
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     attempts.on_silence("c1")

@@ -44,7 +44,7 @@ def test_client_measures_every_zone_and_keeps_the_nearest():
     assert client.zone == "z7"
 
 
-def test_own_address_outranks_round_trips():
+def test_zone_of_a_client_follows_its_address_rather_than_ping_times():
     client = client_of(coordinators(6), "h1")
     client.on_round_trip("c0", 0.0001, 0)
     client.on_round_trip("c1", 0.01, 0)
@@ -65,7 +65,7 @@ def test_every_coordinator_is_tried_in_an_outage_and_the_first_choice_returns(zo
     assert client.choose(20 + AVOID_S) == first
 
 
-def test_client_is_busy_by_its_rate_and_not_by_its_total():
+def test_routing_by_key_depends_on_the_rate_of_operations_not_their_total():
     client = client_of(coordinators(30), "h0")
     client.choose(0)
     assert not any(client.on_operations(BUSY_RATE * 4, now) for now in range(1000))
@@ -81,7 +81,7 @@ def test_slow_ping_is_forgotten():
     assert client.slowest_round_trip_s("c0", 1) > 0.09 > 50 * client.slowest_round_trip_s("c0", 99)
 
 
-def test_pool_is_not_spread_on_one_machine_or_with_an_earlier_release():
+def test_locality_is_ignored_on_one_machine_or_with_an_earlier_release():
     records = coordinators(3)
     assert are_spread(records)
     assert not are_spread([*records, record("c9")])

@@ -49,7 +49,7 @@ def test_network_latency_does_not_limit_the_window() -> None:
     assert window.size == MAX_SIZE
 
 
-def test_patience_follows_the_duration_of_recent_answers() -> None:
+def test_adaptive_timeout_follows_the_latency_of_recent_replies() -> None:
     window = CongestionWindow(0.5)
     window.on_answer(0, 0.0, 1.5)
     window.on_answer(0, 0.0, 9.0, is_load=True)
@@ -59,7 +59,7 @@ def test_patience_follows_the_duration_of_recent_answers() -> None:
     assert window.patience_s(10.1) < 0.41
 
 
-def test_patience_decays_while_no_requests_are_made() -> None:
+def test_adaptive_timeout_decays_while_no_requests_are_made() -> None:
     window = CongestionWindow(0.5)
     window.on_answer(0, 0.0, 2.0)
     learnt = [window.patience_s(2.0 + 10 * turn) for turn in range(4)]
