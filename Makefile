@@ -48,7 +48,7 @@ test: lint
 # A quick subset: the core, the wire protocol, and the simulator without its random seeds.
 check: lint
 	@$(run) pytest $(spread) -m 'not slow' tests/core tests/sim --ignore tests/sim/test_seeds.py \
-		tests/wire tests/test_architecture.py
+		tests/wire tests/architecture
 
 ray-test: setup
 	@.ci/with-ray $(ray)

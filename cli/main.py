@@ -17,17 +17,9 @@ with silent_interrupt():
     import typer
 
     from . import render, version
+    from .add_ons import redis_port
     from .bulk import dump, load
-    from .cluster import (
-        delete_cluster,
-        list_clusters,
-        redis_port,
-        restart,
-        settings,
-        start,
-        stop,
-        upgrade,
-    )
+    from .cluster import delete_cluster, list_clusters, restart, settings, start, stop, upgrade
     from .demo import demo, sim
     from .exits import Exit, ExitStatus, exit_status_of
     from .help import (

@@ -33,15 +33,16 @@ _MOVES = {
     ("admin", "admin"): "losses:votes",
     ("admin", "redis.admin"): "redis_status:status",
     ("cli", "cli"): "reach:connect",
+    ("cli", "cli.add_ons"): "redis_port shared",
     ("cli", "cli.bulk"): "compression csv_dump csv_rows distinct hive_partitions inputs items"
     " json_rows parquet_int128 parquet_rows part_files text_files typed_json",
     ("cli", "cli.cluster"): "clusters:list_clusters deleting:delete_cluster"
-    " redis_port setting_values settings"
+    " setting_values settings"
     " shape:start_options upgrade",
     ("cli", "cli.demo"): "broadcast:demo_page fast_path_share:demo_steps"
     " simulate:sim story:demo_steps",
     ("cli", "cli.keys"): "contents:put exact locks:lock object_text prefixes:list_keys"
-    " scans:get shared trace",
+    " scans:get trace",
     ("cli", "cli.monitor"): "logs metrics screen staleness status top ui",
     ("cli", "cli.nodes"): "changes coordinators:coordinator rings:ring",
     ("cli", "cli.repair"): "backup copies:repair directories",

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple, Protocol
 import typer
 
 from .. import render
+from ..add_ons.shared import _shown
 from ..connect import Connection, connected
 from ..escaping import json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
-from ..keys.shared import _shown
 from ..options import EXACT, JSON, Target, flag, key_bytes, option
 
 if TYPE_CHECKING:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import dynamo_ray
-from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles.files import (
     LOCAL_ADDRESS,
     Profile,
@@ -29,17 +28,16 @@ from dynamo_ray.profiles.locks import starting
 from dynamo_ray.profiles.lookup import check_mounted, data_dir_to_start, known_clusters
 
 from .. import render
+from ..add_ons import redis_port
 from ..attach import attached_to
 from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
 from ..options import JSON, Change, argument, flag, known_names
-from . import redis_port
 from .start_options import SiteOptions, StartOptions
 from .stop import release_ray
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.start_arguments import StartArguments
-    from dynamo_ray.redis.admin.status import RedisStatus
 
 DEFAULT_NAME = "default"
 
@@ -88,6 +86,7 @@ def _name_to_start(folder: Path | None) -> str:
 def _start(
     name: str, flags: StartOptions, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
 ) -> None:
+    from dynamo_ray.cluster.add_ons import PORTS
     from dynamo_ray.cluster.directory import read_stored
     from dynamo_ray.cluster.preparing import (
         check_encryption,
@@ -95,7 +94,6 @@ def _start(
         check_not_running,
         check_writable,
     )
-    from dynamo_ray.redis.admin.port_changes import check_free
 
     old = load_profile(name)
     if old and _is_up(old):
@@ -135,7 +133,8 @@ def _start(
         check_writable(folder)
         check_host(site.host or "127.0.0.1")
         check_encryption(folder, flags.arguments(), site.host or "127.0.0.1")
-        check_free(flags.arguments(), site.host or "127.0.0.1")
+        for add_on in PORTS:
+            add_on.check_free(flags.arguments(), site.host or "127.0.0.1")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
         if as_json:
@@ -288,7 +287,7 @@ def _saved_profile(name: str) -> Profile:
 def _report_started(name: str, as_json: bool) -> None:
     profile = _saved_profile(name)
     path = home() / "clusters" / f"{name}.json"
-    redis = _redis_of(profile)
+    redis = redis_port.status_after_start(profile)
     if as_json:
         shown = {k: v for k, v in asdict(profile).items() if k not in ("token", "ray")}
         shown["redis_urls"] = redis.urls
@@ -315,14 +314,3 @@ def _set_following(name: str, profile: Profile, replace_after_s: float, change: 
         following.change(attached_to(name, profile).name, replace_after_s)
     verb, how = "would be" if change.dry_run else "is now", "on" if replace_after_s else "off"
     render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
-
-
-def _redis_of(profile: Profile) -> RedisStatus:
-    from dynamo_ray.cluster.by_address import status
-    from dynamo_ray.cluster.directory import redis_port_in
-    from dynamo_ray.redis.admin.status import RedisStatus
-
-    with suppress(DynamoError):  # the cluster has started, even if this fails
-        if profile.data_dir and redis_port_in(Path(profile.data_dir)):
-            return status(profile.addresses, profile.token).redis
-    return RedisStatus()

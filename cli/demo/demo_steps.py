@@ -19,12 +19,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray import AsyncSharedSet
 from dynamo_ray.admin.status import NodeStatus, Status, status
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import Refusal
 from dynamo_ray.cluster.by_address import arguments_for
 from dynamo_ray.cluster.connecting import admin_session, connect_async, credentials_of
-from dynamo_ray.crdt.async_types import AsyncSharedSet
 from dynamo_ray.errors import BatchError, DynamoError, UnavailableError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.resolvers import union_of_sets

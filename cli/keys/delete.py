@@ -10,6 +10,7 @@ from typing import Any
 from dynamo_ray.errors import BatchError, DynamoError
 
 from .. import render
+from ..add_ons import shared
 from ..confirm import confirmed
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
@@ -27,7 +28,6 @@ from ..options import (
     option,
 )
 from . import exact as exactly
-from . import shared
 from .list_keys import key_space, keys_text, no_keys_text
 from .put import CONTEXT, condition, context_bytes, written_as_json
 from .trace import Output, tracing

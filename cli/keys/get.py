@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from .. import render
+from ..add_ons import shared
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import EXACT, NO_KEY, ONE_KEY, QUORUM, Quorum, Target, flag, key_bytes, option
 from . import exact as exactly
-from . import list_keys, shared
+from . import list_keys
 from .trace import Output, tracing
 
 if TYPE_CHECKING:

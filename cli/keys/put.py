@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .. import render
+from ..add_ons import shared
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import (
@@ -27,7 +28,6 @@ from ..options import (
     option,
 )
 from . import exact as exactly
-from . import shared
 from .trace import Output, tracing
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import load_profile
 
 from .. import render
-from ..cluster import redis_port
+from ..add_ons import redis_port
 from ..connect import Connection, connected
 from ..exits import Exit
 from ..options import JSON, Target, option

@@ -17,7 +17,8 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import backups, start_arguments
+from dynamo_ray.cluster import backups
+from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan, status
 from dynamo_ray.cluster.connecting import connect, run_in_thread
@@ -29,11 +30,9 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import files
-from dynamo_ray.redis.admin import port_changes as redis
-from dynamo_ray.redis.admin.status import RedisStatus
 
 
-class Cluster(NodeChanges):
+class Cluster(NodeChanges, ClusterAddOns):
     """A handle for managing a running cluster, as returned by `start` and `attach`."""
 
     def __init__(
@@ -175,24 +174,6 @@ class Cluster(NodeChanges):
         self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan
-
-    def redis_url(self) -> str:
-        """Return a URL for Redis clients, which contains the token; see `dynamo_ray.redis_url`."""
-        return self.status().redis.url_with(self.token)
-
-    def set_redis_port(self, port: int | str | None, *, dry_run: bool = False) -> RedisStatus:
-        """Serve Redis clients on `port`, or stop serving them if it is "off" or None.
-
-        No member restarts, and later starts keep the setting. Connections to the old port are
-        closed. Waits for the coordinators, and returns the new status; its `problems` are also
-        logged. With `dry_run`, only checks the change, and returns the current status.
-
-        Raises BadRequestError if no machine can listen on the port or a member's release is too
-        old, and SettingsError for an invalid port or a cluster with encrypt="secret".
-        """
-        return redis.change(
-            self.name, start_arguments.plain_port(port), bool_of("dry_run", dry_run)
-        )
 
     def kill_node(self, name: str) -> int:
         """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it.

@@ -14,6 +14,7 @@ from dynamo_ray.actors import fleet, placement, pool, pool_setting
 from dynamo_ray.actors.ray_cluster import attaching
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing
+from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
@@ -22,7 +23,6 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import with_leave_records
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles import files
-from dynamo_ray.redis.admin import port_changes as redis
 
 _log = logging.getLogger("dynamo_ray.start")
 
@@ -108,7 +108,8 @@ def start_members(
         view = fleet.merged(View(), described.values())
         view = with_leave_records(view, homes, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
-        redis.publish(stored)
+        for add_on in PORTS:
+            add_on.publish(stored)
         following.publish(stored)
         pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
@@ -116,7 +117,8 @@ def start_members(
             pool_setting.set_automatic(config.cluster_id, True)
         fleet.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
-        redis.wait_until_open(stored)
+        for add_on in PORTS:
+            add_on.wait_until_open(stored)
     except BaseException:
         # Otherwise Ray would restart the members of a cluster that is only half started.
         uninterrupted(fleet.stop, [*nodes.values(), *coordinators])

@@ -14,6 +14,7 @@ from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
+from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.running import clear_abandoned, only_cluster
@@ -23,7 +24,6 @@ from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTyp
 from dynamo_ray.profiles import files, locks, lookup
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
-from dynamo_ray.redis.admin import port_changes as redis
 from dynamo_ray.wire.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
@@ -152,7 +152,8 @@ def _start(
                 ray_selection.attach_to_ray_of(name, None, ray_options)
             return _running(name, arguments, exist_ok)
         preparing.check_writable(folder)
-        redis.check_free(arguments, host or LOOPBACK)
+        for add_on in PORTS:
+            add_on.check_free(arguments, host or LOOPBACK)
     clear_abandoned()
     owns_ray = ray_selection.ensure(ray_address, ray_options)
     from dynamo_ray.actors.ray_cluster import attaching
@@ -173,13 +174,16 @@ def _start(
         preparing.check_start(folder, name, arguments)
         preparing.check_not_running(folder, name)
         preparing.check_writable(folder)
-        redis.check_free(arguments, host or LOOPBACK, attaching.ray_address())
+        for add_on in PORTS:
+            add_on.check_free(arguments, host or LOOPBACK, attaching.ray_address())
     preparing.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     launch.name_disks(name, arguments, folder)
     stored = preparing.create_or_read(folder, name, arguments)
     used = {member.machine for member in stored.config.members}
     machines = [one for one in machines if one.name in used or not one.is_new]
-    stored = following.to_start_with(redis.to_start_with(stored, arguments), arguments)
+    for add_on in PORTS:
+        stored = add_on.to_start_with(stored, arguments)
+    stored = following.to_start_with(stored, arguments)
     address = attaching.ray_address()
     profile = files.Profile(
         name,

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
+from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_encryption
 from dynamo_ray.cluster.start_arguments import (
     OFF,
     check_encrypt,
     encryption_mode,
-    secret_with_redis,
 )
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE
@@ -145,10 +145,9 @@ def check_installed(members: tuple[MemberState, ...]) -> None:
 
 def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
-    from dynamo_ray.redis import port_setting
 
-    if encrypt == SECRET and port_setting.read(observed.place.config.cluster_id):
-        raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")
+    for add_on in PORTS:
+        add_on.check_encryption(observed.place.config.cluster_id, encrypt)
     if old := without_tls(observed.members):
         raise BadRequestError(
             f"members {', '.join(old)} cannot use TLS yet, because their release is too old; first"

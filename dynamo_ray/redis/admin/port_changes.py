@@ -15,14 +15,17 @@ from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.cluster import directory, start_arguments
+from dynamo_ray.admin.status import Status
+from dynamo_ray.client.arguments import bool_of
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.start_arguments import OFF, StartArguments
+from dynamo_ray.cluster.start_arguments import OFF, StartArguments, plain_port, secret_with_redis
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import CONFIG_FILE
+from dynamo_ray.redis import port_setting
 from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
 from dynamo_ray.wire.encryption import SECRET
 
@@ -31,6 +34,37 @@ APPLY_S = 10.0
 POLL_S = 0.1
 Described = Mapping[str, Mapping[str, Any]]  # the statuses of members, by name
 _log = logging.getLogger("dynamo_ray.start")
+
+
+class RedisMethods:
+    """The methods of Cluster for its Redis port."""
+
+    name: str
+    token: str
+
+    def status(self) -> Status:
+        raise NotImplementedError
+
+    def redis_url(self) -> str:
+        """Return a URL for Redis clients, which contains the token; see `dynamo_ray.redis_url`."""
+        return self.status().redis.url_with(self.token)
+
+    def set_redis_port(self, port: int | str | None, *, dry_run: bool = False) -> RedisStatus:
+        """Serve Redis clients on `port`, or stop serving them if it is "off" or None.
+
+        No member restarts, and later starts keep the setting. Connections to the old port are
+        closed. Waits for the coordinators, and returns the new status; its `problems` are also
+        logged. With `dry_run`, only checks the change, and returns the current status.
+
+        Raises BadRequestError if no machine can listen on the port or a member's release is too
+        old, and SettingsError for an invalid port or a cluster with encrypt="secret".
+        """
+        return change(self.name, plain_port(port), bool_of("dry_run", dry_run))
+
+
+def check_encryption(cluster_id: bytes, encrypt: str) -> None:
+    if encrypt == SECRET and port_setting.read(cluster_id):
+        raise secret_with_redis(f"use --encrypt DIR, or first run `dynamo-ray redis --port {OFF}`")
 
 
 def check_free(arguments: StartArguments, host: str, ray_address: str = "") -> None:
@@ -47,8 +81,6 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
     If the port was switched off while CLUSTER.json could not be written, only Ray knows of that.
     """
-    from dynamo_ray.redis import port_setting
-
     port = stored.redis_port
     if port is None or arguments.redis_port or port_setting.read(stored.config.cluster_id, port):
         return stored
@@ -58,8 +90,6 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
 
 def publish(stored: StoredCluster) -> None:
     """Set the port in Ray for a starting cluster. Call this before any coordinator starts."""
-    from dynamo_ray.redis import port_setting
-
     if stored.redis_port != port_setting.read(stored.config.cluster_id):
         port_setting.write(stored.config.cluster_id, stored.redis_port)
 
@@ -73,8 +103,6 @@ def wait_until_open(stored: StoredCluster) -> None:
 
 def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus:
     """Set the Redis port of a running cluster (None for off), and return the resulting status."""
-    from dynamo_ray.redis import port_setting
-
     place = actors.fleet.locate(cluster)
     cluster_id = place.config.cluster_id
     described = actors.fleet.describe(actors.fleet.members(cluster), actors.fleet.POLL_S)
@@ -102,7 +130,7 @@ def _check_members(view: View, described: Described) -> None:
             " upgrade`, then switch the port on"
         )
     if any(one.get("tls", {}).get("by") == SECRET for one in described.values()):
-        raise start_arguments.secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
+        raise secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
 
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:

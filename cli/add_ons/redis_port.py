@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dynamo_ray.errors import DynamoError
+
 from .. import render
+from ..cluster.start_options import port_from
 from ..confirm import confirmed
 from ..connect import connect_args
 from ..exits import Exit, UsageError
 from ..options import JSON, Change, Target, flag, option
-from .start_options import port_from
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.handle import Cluster
+    from dynamo_ray.profiles.files import Profile
     from dynamo_ray.redis.admin.status import RedisStatus
 
 NO_SCRIPTS = (
@@ -106,3 +111,14 @@ def _show(name: str, status: RedisStatus, with_problems: bool) -> None:
         render.warn(problem)
     if status.urls:
         show_how_to_connect(name, status)
+
+
+def status_after_start(profile: Profile) -> RedisStatus:
+    from dynamo_ray.cluster.by_address import status
+    from dynamo_ray.cluster.directory import redis_port_in
+    from dynamo_ray.redis.admin.status import RedisStatus
+
+    with suppress(DynamoError):  # the cluster has started, even if this fails
+        if profile.data_dir and redis_port_in(Path(profile.data_dir)):
+            return status(profile.addresses, profile.token).redis
+    return RedisStatus()

@@ -1,0 +1,26 @@
+"""Registers the add-ons' methods of Cluster, and their steps in starting and upgrading one."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.redis.admin import port_changes
+
+
+class ClusterAddOns(port_changes.RedisMethods):
+    """A base of Cluster."""
+
+
+class Port(Protocol):
+    """A port on which the coordinators serve another protocol."""
+
+    def check_free(self, arguments: StartArguments, host: str, ray_address: str = "") -> None: ...
+    def check_encryption(self, cluster_id: bytes, encrypt: str) -> None: ...
+    def to_start_with(self, stored: StoredCluster, arguments: StartArguments) -> StoredCluster: ...
+    def publish(self, stored: StoredCluster) -> None: ...
+    def wait_until_open(self, stored: StoredCluster) -> None: ...
+
+
+PORTS: tuple[Port, ...] = (port_changes,)
