@@ -247,7 +247,7 @@ def _member(
     state = row.state.partition(" ")[0]
     colour = {"━": "green"}.get(TRACKS.get(state, OTHER)[0], TRACKS.get(state, OTHER)[1])
     line: list[StyledText] = [(row.name.ljust(name_width + 2), "bold")]
-    line.append((STATE_LABELS.get(state, state).ljust(10), colour))
+    line.append((STATE_LABELS.get(state, row.label or state).ljust(10), colour))
     for cell in cells:
         style = "bold yellow" if cell.what in row.odd else ""
         line.append((f"  {cell.render(row):>{cell.width}}", style))

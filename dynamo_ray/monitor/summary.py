@@ -66,6 +66,7 @@ class MemberRow:
     machine: str = ""
     odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
     keys_estimated: bool = False
+    label: str = ""  # shown instead of the state "up", such as "drained"
 
 
 class RecentLoad(NamedTuple):
@@ -248,6 +249,7 @@ def _storage_fields(node: NodeStatus) -> dict[str, Any]:
         return place
     memory, disk = node.memory, node.disk
     return place | {
+        "label": "" if node.label == node.state else node.label,
         "keys": node.live_keys,
         "keys_estimated": node.live_keys_estimated,
         "bytes": node.bytes,

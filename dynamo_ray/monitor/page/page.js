@@ -157,9 +157,9 @@ function members({members}) {
   fill($("rows"), order, () => element("tr", {}, element("th", {scope: "row"}), element("td"), ...COLUMNS.map(() => element("td"))), (line, row) => {
     line.className = kind(row.state);
     say(line.children[0], row.name);
-    if (line.children[1].dataset.state !== row.state) {
-      line.children[1].replaceChildren(sign(row.state), word(row.state));
-      line.children[1].dataset.state = row.state;
+    if (line.children[1].dataset.state !== row.state + row.label) {
+      line.children[1].replaceChildren(sign(row.state), row.label || word(row.state));
+      line.children[1].dataset.state = row.state + row.label;
     }
     COLUMNS.forEach(([, tell, what, wide], place) => {
       const cell = line.children[place + 2];

@@ -28,6 +28,7 @@ COMMITS = {
     "0.5.0": "4883f88",
     "0.6.0, level 5": "c3ef2f1a",
     "0.6.0, level 8": "c8b8007c",
+    "0.7.0.dev0": "41baebcf",
 }
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine

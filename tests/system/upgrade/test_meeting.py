@@ -60,12 +60,13 @@ def worked(place: Path, address: str, token: str) -> dict[str, Any]:
         return dict(json.loads(output))
 
 
-FIRST, *BETWEEN, PREVIOUS, LAST = COMMITS
+FIRST, *BETWEEN = list(COMMITS)[:-3]
+LATEST = list(COMMITS)[-3:]
 
 
 @pytest.mark.parametrize(
     "version",
-    [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), PREVIOUS, LAST],
+    [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), *LATEST],
 )
 def test_clients_and_clusters_of_different_releases_work_together(
     version: str, tmp_path: Path

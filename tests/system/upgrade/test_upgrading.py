@@ -90,6 +90,26 @@ def test_both_builds_of_one_number_are_told_apart_and_upgraded(
     installed.dr("verify")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("installed", ["0.7.0.dev0"], indirect=True)
+def test_build_with_other_module_paths_is_managed_and_upgraded(installed: Installed) -> None:
+    before = {one.pid for one in seen(installed).nodes}
+    with ExitStack() as stack:
+        clients = [Working(installed, release, release) for release in (OLD, NEW)]
+        for client in clients:
+            stack.callback(client.kill)
+        installed.install(NEW)
+        installed.dr("settings")  # these two run functions of this release in the old members
+        installed.dr("ring", "commit", "--yes")
+        installed.dr("upgrade", "--all", "--yes")
+        assert before.isdisjoint(one.pid for one in seen(installed).nodes)
+        installed.install(OLD)  # the first step of a rollback
+        assert not started_again(installed, "n1", "0.7.0.dev0").doubted
+        results = [client.end() for client in clients]
+    assert [one["failed"] for one in results] == [[], []]
+    installed.dr("upgrade", "--all", "--dry-run")
+
+
 def started_again(installed: Installed, name: str, version: str) -> NodeStatus:
     """Kill a node, and return its status once it has restarted with the installed release."""
     before = next(one for one in seen(installed).nodes if one.name == name)

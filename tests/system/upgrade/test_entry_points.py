@@ -1,0 +1,92 @@
+"""Tests of the names by which processes of another release reach the installed code."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import dynamo_ray
+from dynamo_ray.actors import release_check
+from tests.support.loopback import Threaded
+from tests.system.upgrade.releases import COMMITS, HERE, release, sources
+
+PREVIOUS = COMMITS["0.7.0.dev0"]
+# What earlier releases name in Ray tasks, in the results of those, and in subprocesses.
+CALLED_BY_NAME = {
+    "actors.disk_names": "inspect name_in delete_name",
+    "actors.driver_notice": "main",
+    "actors.inquiry": "answer",
+    "actors.member_logs": "read MachineLogs ProcessLog",
+    "actors.members": "NodeActor CoordinatorActor",
+    "actors.ports": "bind_error",
+    "actors.tls_preflight": "answer",
+    "cluster.deleting": "own_views check_free delete_nodes",
+    "cluster.directory": "views_in are_kept remove keep_encryption keep_following keep_redis_port",
+    "cluster.node_changes": "names_in",
+    "core.membership.machines": "Disk",
+    "server.host": "cores",
+}
+WITHOUT_NODE_SERVER = """
+import sys
+
+def refuse(event, arguments):
+    if event == "exec" and arguments[0].co_filename.endswith(("server/node.py", "node/server.py")):
+        raise ImportError("half installed")
+
+sys.addaudithook(refuse)
+"""
+
+
+@pytest.mark.parametrize("module", CALLED_BY_NAME)
+def test_functions_that_other_releases_call_keep_their_names(module: str) -> None:
+    assert {*CALLED_BY_NAME[module].split()} <= {*dir(import_module(f"dynamo_ray.{module}"))}
+
+
+def test_earlier_node_can_start_its_watchdog_by_the_old_module_name(tmp_path: Path) -> None:
+    command = [sys.executable, "-S", "-m", "dynamo_ray.server.log_sync_watchdog", "data", "LOCK"]
+    environment = release(sources(None, tmp_path / "new"))
+    (tmp_path / "input").write_bytes(b"closed")
+    with (tmp_path / "input").open("rb") as node:
+        subprocess.run(command, stdin=node, env=environment, cwd=tmp_path, timeout=60, check=True)
+        assert os.lseek(node.fileno(), 0, os.SEEK_CUR), "the watchdog has listened to its node"
+
+
+@pytest.mark.parametrize("commit", [PREVIOUS, None], ids=["previous", "current"])
+def test_upgrade_notices_an_installation_whose_node_server_does_not_load(
+    commit: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_NODE_SERVER)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(sources(commit, tmp_path / "release"))
+    found = release_check.installed(None)
+    assert found == {"installed": "", "problem": "ImportError: half installed"}
+
+
+def test_objects_that_the_previous_release_pickled_still_work(tmp_path: Path) -> None:
+    old, config = sources(PREVIOUS, tmp_path / "old"), SimpleNamespace(name="carts")
+    with Threaded(tmp_path / "data") as served:
+        environment = release(old, ADDRESSES=served.address[0], TOKEN=served.cluster.token)
+        command = [sys.executable, str(HERE / "pickling.py")]
+        objects = pickle.loads(
+            subprocess.check_output(
+                command, input=pickle.dumps(config), env=environment, timeout=60
+            )
+        )
+        with objects["client"] as client, objects["coded"] as coded:
+            assert client.get("key").value == objects["found"].value == b"[1]"
+            assert coded.get("key").value == objects["decoded"].value == [1]
+            assert objects["exact"].get("key").value == objects["exact found"].value == b"exact"
+            client.exact.delete("key", if_version=objects["exact written"].version)
+            client.put("key", b"[2]", objects["written"].context)
+            client.put("key", b"[3]", objects["found"].context)
+            assert sorted(client.get("key").values) == [b"[2]", b"[3]"]
+    assert objects["cluster"].charter == config and objects["status"].nodes[0].name == "n1"
+    assert [str(error) == text for error, text in objects["errors"]] == [True] * 4
+    assert all(getattr(dynamo_ray, name) == one for name, one in objects["public"].items())
