@@ -1,6 +1,6 @@
 # An example Ray cluster for running dynamo_ray on your own machines: `ray up cluster.yaml`.
 #
-# This file explains the Ray settings. See docs/machines.md for the rest of the setup.
+# This file explains the Ray settings. See docs/operating/machines.md for the rest of the setup.
 # `make cluster-test` tests the start commands, file mounts and `ray up` over ssh, on four hosts in
 # Linux namespaces. NOT TESTED: real machines, docker, the package installation and `ray stop`.
 #
@@ -9,7 +9,7 @@
 #
 # Then start the store on the head. With --follow-machines, a machine that joins Ray gets a node,
 # one that Ray drains is emptied, and one that is gone for five minutes is replaced
-# (docs/operating.md):
+# (docs/operating/running.md):
 #
 #   dynamo-ray start carts --data-dir /var/lib/dynamo_ray/carts --ray-address 192.0.2.10:6379 \
 #     --follow-machines on
@@ -53,7 +53,7 @@ file_mounts:
   # Only its owner can read it, so `ssh_user` must also have uid 1000. A changed token reaches the
   # containers only after `ray down`. (`dynamo-ray start` creates the store's own secret.)
   ~/.ray/auth_token: ~/.ray/auth_token
-  # This directory holds the wheel and constraints.txt (see docs/machines.md). Mount the directory:
+  # This directory holds the wheel and constraints.txt (see docs/operating/machines.md). Mount the directory:
   # if a single mounted file is replaced, docker keeps showing the old one.
   ~/dynamo_ray: dist
 rsync_exclude: ["**/.git", "**/.venv"]

@@ -93,7 +93,7 @@ class JsonList:
 
 
 class KeyPerItem:
-    """The recipe for larger sets in docs/shared.md."""
+    """The recipe for larger sets in docs/using/shared.md."""
 
     name = "key per item"
 

@@ -13,7 +13,7 @@ from dynamo_ray import errors
 
 
 class Exit(IntEnum):
-    """The exit codes of `dynamo-ray`, as documented in docs/cli.md."""
+    """The exit codes of `dynamo-ray`, as documented in docs/reference/cli.md."""
 
     OK = 0
     FAILED = 1

@@ -12,7 +12,7 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-# The sections of the list of commands, as in docs/cli.md.
+# The sections of the list of commands, as in docs/reference/cli.md.
 SECTIONS = (
     CLUSTERS := "Clusters",
     MONITORING := "Monitoring",

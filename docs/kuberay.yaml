@@ -8,11 +8,11 @@
 #
 # Replace: the token, the image, the zones and the sizes.
 #
-# To encrypt all connections of the store (docs/encryption.md), add `--encrypt ray` where KubeRay gives
+# To encrypt all connections of the store (docs/operating/encryption.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
 # secret` with an image that has Python 3.13.
 #
-# For Redis clients, add `--redis-port 6379` and the Service in docs/machines.md. They connect to the
+# For Redis clients, add `--redis-port 6379` and the Service in docs/operating/machines.md. They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
 
 # The token without which nobody joins Ray: `openssl rand -hex 32`. Anybody who has it can run code.
@@ -72,7 +72,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: ray-head
-            # With a wheel and constraints.txt in `dist`, as in docs/machines.md:
+            # With a wheel and constraints.txt in `dist`, as in docs/operating/machines.md:
             # FROM rayproject/ray:2.61.0-py311
             # COPY dist /tmp/dist
             # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.7.0.dev0-*.whl)[lua]"
@@ -126,7 +126,7 @@ spec:
                 - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
                 - {name: RAY_USAGE_STATS_REPORT_URL, value: ""}
                 - {name: DYNAMO_RAY_HOME, value: /var/lib/dynamo_ray/home}
-              # All data is in memory: docs/operating.md says how much that is. A limit above the request
+              # All data is in memory: docs/operating/sizing.md says how much that is. A limit above the request
               # would make the node the first to be killed.
               resources: {requests: {cpu: "2", memory: 16Gi}, limits: {memory: 16Gi}}
               # KubeRay's own probe wants an answer within 2 s. Ray takes one of them while its head is

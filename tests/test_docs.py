@@ -38,11 +38,11 @@ ROOT = Path(__file__).resolve().parents[1]
 DATA = "/var/lib/dynamo_ray"
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text("utf-8")
-    for path in (*sorted((ROOT / "docs").glob("*.md")), ROOT / "README.md", ROOT / "CHANGELOG.md")
+    for path in (*sorted((ROOT / "docs").rglob("*.md")), ROOT / "README.md", ROOT / "CHANGELOG.md")
 }
 README = PAGES["README.md"]
-GUIDE = "".join(PAGES[f"docs/{page}.md"] for page in ("guide", "exact", "shared"))
-SETTINGS = PAGES["docs/settings.md"]
+GUIDE = "".join(PAGES[f"docs/using/{page}.md"] for page in ("guide", "exact", "shared"))
+SETTINGS = PAGES["docs/reference/settings.md"]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PROMISED = re.compile(r"^(\s*)(\S.*?)\s+# → (.+)$")
@@ -79,7 +79,7 @@ def test_every_public_member_is_documented(kind: type) -> None:
 
 
 def test_every_field_of_a_status_is_explained() -> None:
-    operating = PAGES["docs/operating.md"]
+    operating = PAGES["docs/operating/monitoring.md"]
     for field in fields(dynamo_ray.NodeStatus):
         assert re.search(rf"[`.\]]{field.name}`", operating) or field.name == "name", field.name
 
@@ -106,26 +106,28 @@ def test_every_environment_variable_is_documented() -> None:
 
 
 def test_guards_table_matches_tests(rewrite: bool) -> None:
-    """docs/faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
+    """docs/operating/faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
     cells = [
         [guard.rule, guard.name, as_words(guard.tape.__name__), " ".join(guard.caught_by)]
         for guard in GUARDS
     ]
-    page = PAGES["docs/faults.md"]
+    page = PAGES["docs/operating/faults.md"]
     table = between(page, "guards")
     if rewrite:
         head = table.splitlines()[:2]
         lines = [*head, *(f"| {' | '.join(row)} |" for row in cells), ""]
-        (ROOT / "docs/faults.md").write_text(page.replace(table, "\n".join(lines)), "utf-8")
+        (ROOT / "docs/operating/faults.md").write_text(
+            page.replace(table, "\n".join(lines)), "utf-8"
+        )
         return
     assert list(rows(table)) == cells
 
 
 def test_drills_table_matches_existing_drills() -> None:
-    """docs/faults.md has one row for each chaos drill, and no row reports a lost write."""
+    """docs/operating/faults.md has one row for each chaos drill, and no row reports a lost write."""
     chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
-    table = list(rows(between(PAGES["docs/faults.md"], "chaos")))
+    table = list(rows(between(PAGES["docs/operating/faults.md"], "chaos")))
     assert len(table) == len(re.findall(r"\bkeep\(", drills))
     for fault, *_, lost in table:
         assert f'"{fault}"' in drills, fault
@@ -138,7 +140,7 @@ def as_words(name: str) -> str:
 
 
 def test_every_checker_of_the_simulator_is_explained() -> None:
-    page = PAGES["docs/simulator.md"]
+    page = PAGES["docs/internals/simulator.md"]
     written = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
     verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
     verdicts += check_shared(History(), (), ()) + check_first_seen((), (), False)
@@ -152,7 +154,9 @@ def test_every_message_kind_is_in_protocol_table() -> None:
 
     written = {
         int(number)
-        for row in rows(PAGES["docs/protocol.md"].split("## Messages")[1].split("\n## ")[0])
+        for row in rows(
+            PAGES["docs/internals/protocol.md"].split("## Messages")[1].split("\n## ")[0]
+        )
         for number in row[0].split(",")
     }
     numbers = {value for value in vars(kinds).values() if isinstance(value, int)}
@@ -177,7 +181,7 @@ COMMANDS = {(): WHOLE, **dict(commands(WHOLE))}
 
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path], ids=" ".join)
 def test_every_command_is_documented(path: tuple[str, ...]) -> None:
-    assert f"### dynamo-ray {' '.join(path)}\n" in PAGES["docs/cli.md"]
+    assert f"### dynamo-ray {' '.join(path)}\n" in PAGES["docs/reference/cli.md"]
 
 
 def test_commands_shown_in_docs_exist_with_their_options() -> None:
@@ -231,7 +235,9 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
 
 def test_each_promise_each_rule_and_each_invariant_names_its_test() -> None:
     promises = README.split("## Promises")[1].split("\n## ")[0]
-    rules, invariants = PAGES["docs/architecture.md"].split("## Rules that")[1].split("\n## ")[:2]
+    rules, invariants = (
+        PAGES["docs/internals/architecture.md"].split("## Rules that")[1].split("\n## ")[:2]
+    )
     assert all("`tests/" in rule for rule in rules.split("\n- **")[1:])
     for table, least in ((promises, 5), (invariants, 20)):
         held = [row[-1] for row in rows(table)]
@@ -279,9 +285,7 @@ def checked(line: str, page: str) -> str:
     return f"{indent}promised(({expression}), {shown!r}, {page + ': ' + expression!r})"
 
 
-@pytest.mark.parametrize(
-    "page", ["README.md", *(f"docs/{x}.md" for x in ("exact", "guide", "shared", "simulator"))]
-)
+@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if RUN.search(text)])
 def test_runnable_snippets_compile_with_their_checks(page: str) -> None:
     """The added checks still compile if a formatter has split an expression over several lines."""
     compile(program(page), page, "exec")
@@ -294,7 +298,7 @@ def test_python_blocks_compile(page: str) -> None:
             compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-@pytest.mark.parametrize("page", ["docs/codecs.md", "docs/simulator.md"])
+@pytest.mark.parametrize("page", ["docs/using/codecs.md", "docs/internals/simulator.md"])
 def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
     exec(compile(program(page), page, "exec"), {})
 
@@ -319,7 +323,9 @@ def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> N
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("page", [f"docs/{x}.md" for x in ("exact", "guide", "redis", "shared")])
+@pytest.mark.parametrize(
+    "page", [f"docs/using/{x}.md" for x in ("exact", "guide", "redis", "shared")]
+)
 def test_guide_snippets_run_as_printed(
     page: str, ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = "README.md", "docs/guide.md", "docs/codecs.md", "docs/exact.md", "docs/shared.md"
+PAGES = (
+    "README.md",
+    "docs/using/guide.md",
+    "docs/using/codecs.md",
+    "docs/using/exact.md",
+    "docs/using/shared.md",
+)
 RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 MISTAKES = """

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.upgrading import Upgrade
 
 WAIT_S = 600.0
-ROLLBACK_ADVICE = "the other members keep serving; to roll back, see docs/upgrading.md"
+ROLLBACK_ADVICE = "the other members keep serving; to roll back, see docs/operating/upgrading.md"
 # Two development builds can have the same version number and feature level.
 REBUILT_ADVICE = "; to restart them with another build of this version, add --all"
 OFF = "off"

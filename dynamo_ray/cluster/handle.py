@@ -108,7 +108,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         By default the backup is merged: newer values are kept and deleted keys stay deleted, which
         the report counts as `not_restored`. With `overwrite`, the backup's values replace all later
         changes, without a confirmation. Keys that were created after the backup stay in either
-        case. With `dry_run`, only the report is returned. See docs/operating.md.
+        case. With `dry_run`, only the report is returned. See docs/operating/backup.md.
 
         Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
         and BackupRefusedError if it is damaged. After an UnavailableError or an interruption,

@@ -64,8 +64,8 @@ def start(
     these but `r` are fixed at creation, so on a restart omit them or pass the original values.
 
     `data_dir` is the data directory (default ~/.dynamo_ray/data/NAME). The settings `durability`,
-    `partitions`, `limits` and `times` are described in docs/settings.md, which also says which of
-    them a restart can change.
+    `partitions`, `limits` and `times` are described in docs/reference/settings.md, which also says
+    which of them a restart can change.
 
     Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
     connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one. Further
@@ -75,25 +75,26 @@ def start(
     node. A percentage (default "50%") of the machine's memory is shared by the nodes on it. Later
     starts keep the last value given.
 
-    With `spread`, or if the Ray nodes have machine labels (docs/machines.md), each machine of the
-    Ray cluster gets one node by default, with that machine's zone and address. Otherwise all copies
-    share one machine. This is fixed at creation. A node uses at most one core, so to use more, set
-    `nodes_per_machine` to a number or to "cores"; this also works on a single machine.
+    With `spread`, or if the Ray nodes have machine labels (docs/operating/machines.md), each
+    machine of the Ray cluster gets one node by default, with that machine's zone and address.
+    Otherwise all copies share one machine. This is fixed at creation. A node uses at most one core,
+    so to use more, set `nodes_per_machine` to a number or to "cores"; this also works on a single
+    machine.
 
     On several machines, each node has a coordinator beside it, unless `coordinators` fixes their
     number. One machine has 2, or half as many as nodes if `nodes_per_machine` is set.
 
-    `encrypt` turns on TLS for all connections (docs/encryption.md). It is "secret" for a key
-    derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the path
-    of a folder with certificates, or "off". Later starts keep the last value given.
+    `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for a
+    key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the
+    path of a folder with certificates, or "off". Later starts keep the last value given.
 
-    `redis_port` is the port on which the coordinators serve Redis clients (docs/redis.md), or
+    `redis_port` is the port on which the coordinators serve Redis clients (docs/using/redis.md), or
     "off". Later starts keep the last value given. With `exist_ok`, it is also applied to a cluster
     that is already running.
 
     With `follow_machines`, the cluster adds, empties and replaces nodes as Ray's machines come and
-    go (docs/operating.md). It is True, False, or the seconds after which a lost machine is replaced
-    (300 for True). It is kept and applied like `redis_port`.
+    go (docs/operating/nodes.md). It is True, False, or the seconds after which a lost machine is
+    replaced (300 for True). It is kept and applied like `redis_port`.
 
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.

@@ -45,7 +45,7 @@ class Transfers:
     """The progress of slot moves, as reported while nodes are added, drained or replaced.
 
     `left` counts the slots still to move. `giving` maps each giver's name to the status of its
-    moves (docs/operating.md). `keys` and `bytes` are the totals sent since the nodes started.
+    moves (docs/operating/nodes.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
     left: int
@@ -181,7 +181,7 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
         raise BadRequestError(
             f"cannot add a node to cluster {placement.config.name!r}, because no machine that can"
             " hold its data answers; check that Ray is running on the machines"
-            " (docs/machines.md)"
+            " (docs/operating/machines.md)"
         )
     by_cores = placement.config.nodes_per_machine == CORES
     if replaced is None:
@@ -472,7 +472,7 @@ class NodeChanges:
         dry_run: bool = False,
         wait_s: float = 600.0,
     ) -> Restart:
-        """Change settings by a rolling restart, also for later starts; see docs/settings.md.
+        """Change settings by a rolling restart, also for later starts; see docs/reference/settings.md.
 
         The settings are given as in `start`, and those that depend on them rise with them. A change
         that weakens a guarantee needs `force`. After an interruption or an error, call it again.

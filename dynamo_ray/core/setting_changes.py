@@ -1,7 +1,7 @@
 """The rules for changing a cluster's settings: which changes are safe, and in which steps.
 
 A member keeps its settings for as long as it runs, so old and new settings meet during a rolling
-restart. Settings are named as in docs/settings.md, for example "limits.value_bytes".
+restart. Settings are named as in docs/reference/settings.md, for example "limits.value_bytes".
 """
 
 from __future__ import annotations

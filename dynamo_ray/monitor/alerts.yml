@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, printed by `dynamo-ray metrics --alerts`; docs/metrics.md explains them.
+# Alert rules for Prometheus, printed by `dynamo-ray metrics --alerts`; docs/reference/metrics.md explains them.
 # severity=page needs immediate attention. severity=ticket can wait until the morning: a killed
 # node, for example, restarts automatically.
 groups:
@@ -17,14 +17,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value | humanizePercentage }} of operations fail or are refused"
-          runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
+          runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
       - alert: DynamoPartitionsWithoutQuorum
         expr: dynamo_partitions_without_quorum > 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value }} partitions have too few owners up for a read quorum"
-          runbook: "docs/operating.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
+          runbook: "docs/operating/monitoring.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
       - alert: DynamoNobodyAnswers
         expr: >-
           count by (cluster) (last_over_time(dynamo_member_up[1d])) unless count by (cluster) (dynamo_member_up)
@@ -33,7 +33,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running or cannot reach any member"
-          runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+          runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
   - name: dynamo_ray_ticket
     rules:
       - alert: DynamoRequestsSlow
@@ -42,20 +42,20 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: the p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
-          runbook: "docs/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy."
+          runbook: "docs/reference/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy."
       - alert: DynamoMemberAway
         expr: dynamo_member_up == 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is down, although Ray normally restarts a member within seconds"
-          runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
+          runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoMemberRestarts
         expr: resets(dynamo_loop_busy_seconds_total[1h]) > 3
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has restarted {{ $value }} times within an hour"
-          runbook: "docs/operating.md, section Ports and logs: the member's log in Ray's directory shows why it exited."
+          runbook: "docs/operating/running.md, section Ports and logs: the member's log in Ray's directory shows why it exited."
       - alert: DynamoHintsStay
         expr: >-
           sum by (cluster, owner) (dynamo_hints) > 0
@@ -64,80 +64,80 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} hints are pending for {{ $labels.owner }} of cluster {{ $labels.cluster }}, although that node is up"
-          runbook: "docs/operating.md, section Replica repair."
+          runbook: "docs/operating/repair.md, section Replica repair."
       - alert: DynamoDoubtStays
         expr: dynamo_doubted_partitions > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has {{ $value }} partitions that may be incomplete"
-          runbook: "docs/operating.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
+          runbook: "docs/operating/repair.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
       - alert: DynamoCopiesNotCompared
         expr: dynamo_repair_age_seconds > 3600
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has not compared all copies for {{ $value | humanizeDuration }}"
-          runbook: "docs/operating.md, section Replica repair."
+          runbook: "docs/operating/repair.md, section Replica repair."
       - alert: DynamoMemberBusy
         expr: rate(dynamo_loop_busy_seconds_total[5m]) - rate(dynamo_loop_starved_seconds_total[5m]) > 0.8
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is busy for {{ $value | humanizePercentage }} of the time"
-          runbook: "docs/operating.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
+          runbook: "docs/operating/nodes.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
       - alert: DynamoMemberStarved
         expr: rate(dynamo_loop_starved_seconds_total[5m]) > 0.3
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} waits for a processor for {{ $value | humanizePercentage }} of the time"
-          runbook: "docs/operating.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
+          runbook: "docs/operating/running.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
       - alert: DynamoNoRoomForNewData
         expr: dynamo_disk_free_bytes < dynamo_disk_reserve_bytes or dynamo_memory_used_bytes >= dynamo_memory_bound_bytes
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses new data because its memory or disk is full"
-          runbook: "docs/operating.md, section Memory and disk: `dynamo-ray status` shows how much to free."
+          runbook: "docs/operating/monitoring.md, section Memory and disk: `dynamo-ray status` shows how much to free."
       - alert: DynamoDiskFullSoon
         expr: predict_linear(dynamo_disk_free_bytes[1h], 4 * 3600) < dynamo_disk_reserve_bytes
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within four hours"
-          runbook: "docs/operating.md, section A disk is full."
+          runbook: "docs/operating/monitoring.md, section A disk is full."
       - alert: DynamoMemoryNearlyFull
         expr: dynamo_memory_used_bytes > 0.8 * dynamo_memory_bound_bytes
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has more than 80 % of its memory in use"
-          runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
       - alert: DynamoMemoryFullSoon
         expr: predict_linear(dynamo_memory_used_bytes[10m], 3600) > dynamo_memory_bound_bytes and dynamo_memory_used_bytes > 0.5 * dynamo_memory_bound_bytes
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
-          runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
       - alert: DynamoCertificateEnds
         expr: dynamo_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}
         annotations:
           summary: "The certificate of {{ $labels.member }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
-          runbook: "docs/encryption.md, section Renewal."
+          runbook: "docs/operating/encryption.md, section Renewal."
       - alert: DynamoRedisPortProblem
         expr: dynamo_redis_problems > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The Redis port of cluster {{ $labels.cluster }} is not served as configured"
-          runbook: "docs/operating.md, section Redis port: `dynamo-ray redis` shows the cause."
+          runbook: "docs/operating/running.md, section Redis port: `dynamo-ray redis` shows the cause."
       - alert: DynamoVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (dynamo_build_info)) > 1
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "The members of cluster {{ $labels.cluster }} run {{ $value }} different releases; finish the upgrade"
-          runbook: "docs/upgrading.md, section Problems."
+          runbook: "docs/operating/upgrading.md, section Problems."

@@ -2,5 +2,5 @@
 
     listener ─► connection ─► pipeline ─► session ─► commands ─► store ─► core/redis ─► coordinator
 
-See docs/redis.md.
+See docs/using/redis.md.
 """

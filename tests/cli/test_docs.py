@@ -1,4 +1,4 @@
-"""Checks that every command has help, and that docs/cli.md lists all options and exit codes."""
+"""Checks that every command has help, and that docs/reference/cli.md lists all options and exit codes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cli.exits import Exit
 from cli.main import _application
 from tests.cli.conftest import ROOT
 
-TEXT = (ROOT / "docs" / "cli.md").read_text()
+TEXT = (ROOT / "docs/reference/cli.md").read_text()
 
 
 def _commands(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -30,7 +30,7 @@ COMMANDS = dict(_commands(typer.main.get_command(_application())))
 def _section(path: tuple[str, ...]) -> str:
     title = f"### dynamo-ray {' '.join(path)}"
     found = re.search(rf"^{re.escape(title)}\n(.*?)(?=^#|\Z)", TEXT, re.DOTALL | re.MULTILINE)
-    assert found, f"docs/cli.md has no section {title!r}"
+    assert found, f"docs/reference/cli.md has no section {title!r}"
     return found[1]
 
 

@@ -27,7 +27,7 @@ def sections(text: bytes) -> dict[str, dict[str, str]]:
 def test_commands_are_grouped_as_in_the_manual(dr: Command) -> None:
     manual = [
         (part.splitlines()[0], names)
-        for part in (ROOT / "docs/cli.md").read_text().split("\n## ")
+        for part in (ROOT / "docs/reference/cli.md").read_text().split("\n## ")
         if (names := set(re.findall(r"### dynamo-ray (\S+)", part)))
     ]
     shown = [(title, set(rows)) for title, rows in sections(dr("--help").out).items()]

@@ -21,7 +21,7 @@ from dynamo_ray.core.setting_changes import (
 from dynamo_ray.core.settings import MIB, Settings, SettingsError
 
 OLD = Settings()
-PAGE = (Path(__file__).parents[2] / "docs/settings.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/settings.md").read_text("utf-8")
 
 
 def verdict(name, value):

@@ -55,21 +55,21 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 0.4975% of operations fail or are refused"
-              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
+              runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
       - eval_time: 8m
         alertname: DynamoPartitionsWithoutQuorum
         exp_alerts:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 4 partitions have too few owners up for a read quorum"
-              runbook: "docs/operating.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
+              runbook: "docs/operating/monitoring.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
       - eval_time: 15m
         alertname: DynamoMemberAway
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c is down, although Ray normally restarts a member within seconds"
-              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
+              runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: the metrics of one cluster stop while those of another continue
     interval: 15s
     input_series:
@@ -83,7 +83,7 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
-              runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
   - name: no metrics were ever scraped
     interval: 15s
     input_series: []
@@ -94,7 +94,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "No metrics received: `dynamo-ray metrics` is not running or cannot reach any member"
-              runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
   - name: alerts that are not urgent
     interval: 1m
     input_series:
@@ -115,35 +115,35 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c is busy for 95% of the time"
-              runbook: "docs/operating.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
+              runbook: "docs/operating/nodes.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
       - eval_time: 30m
         alertname: DynamoMemberStarved
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c waits for a processor for 50% of the time"
-              runbook: "docs/operating.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
+              runbook: "docs/operating/running.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
       - eval_time: 30m
         alertname: DynamoHintsStay
         exp_alerts:
           - exp_labels: {cluster: c, owner: n2, severity: ticket}
             exp_annotations:
               summary: "9 hints are pending for n2 of cluster c, although that node is up"
-              runbook: "docs/operating.md, section Replica repair."
+              runbook: "docs/operating/repair.md, section Replica repair."
       - eval_time: 100m
         alertname: DynamoDiskFullSoon
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The disk of n1 of cluster c will be full within four hours"
-              runbook: "docs/operating.md, section A disk is full."
+              runbook: "docs/operating/monitoring.md, section A disk is full."
       - eval_time: 100m
         alertname: DynamoVersionsDiffer
         exp_alerts:
           - exp_labels: {cluster: c, severity: ticket}
             exp_annotations:
               summary: "The members of cluster c run 2 different releases; finish the upgrade"
-              runbook: "docs/upgrading.md, section Problems."
+              runbook: "docs/operating/upgrading.md, section Problems."
   - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
     interval: 15s
     input_series:
@@ -158,11 +158,11 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The memory of n1 of cluster c will be full within an hour"
-              runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
       - eval_time: 22m
         alertname: DynamoMemoryNearlyFull
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c has more than 80 % of its memory in use"
-              runbook: "docs/operating.md, section Memory is full: nothing is evicted, so delete keys or add nodes."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, so delete keys or add nodes."

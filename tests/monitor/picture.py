@@ -1,6 +1,6 @@
 """Takes the README's screenshot of the live page. Run it on an idle machine:
 
-    python -m tests.monitor.picture docs/live-page.png
+    python -m tests.monitor.picture docs/operating/live-page.png
 
 It puts load on an in-process cluster for a minute, kills a node and takes the screenshot twelve
 seconds later. Needs Playwright and Chromium.

@@ -61,7 +61,7 @@ def test_three_alerts_page_and_each_names_runbook_section() -> None:
     assert [rule["labels"]["severity"] for rule in rules].count("page") == 3
     for rule in rules:
         runbook = rule["annotations"]["runbook"]
-        page = re.match(r"docs/\w+\.md", runbook)
+        page = re.match(r"docs/[\w/]+\.md", runbook)
         assert page, runbook
         headings = re.findall(r"^#+ (.+)$", (ROOT / page[0]).read_text("utf-8"), re.MULTILINE)
         named = re.findall(r"section ([A-Z][\w ]+)", runbook)

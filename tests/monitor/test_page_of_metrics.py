@@ -1,4 +1,4 @@
-"""Checks that docs/metrics.md lists exactly the exported metrics."""
+"""Checks that docs/reference/metrics.md lists exactly the exported metrics."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from pathlib import Path
 
 from dynamo_ray.monitor.samples import KNOWN_FAMILIES
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/metrics.md"
 BEGIN, END = "<!-- metrics:begin -->\n", "<!-- metrics:end -->"
 
 
 def table() -> str:
-    """Return the Markdown table of all metric families for docs/metrics.md."""
+    """Return the Markdown table of all metric families for docs/reference/metrics.md."""
     lines = ["| metric | type | labels | meaning |", "|---|---|---|---|"]
     for family in KNOWN_FAMILIES.values():
         labels = ", ".join(f"`{label}`" for label in family.labels)

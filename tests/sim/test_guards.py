@@ -3,7 +3,8 @@
 Each test removes a guard by patching a function, so the production code needs no switches. It then
 runs a fault schedule (`tape`): a few faults around one hot key in a small cluster. Without the
 guard, an expected checker must report a violation for one of a few seeds. With the guard, the same
-seed must pass. The names of guards and fault schedules also appear in a table in docs/faults.md.
+seed must pass. The names of guards and fault schedules also appear in a table in
+docs/operating/faults.md.
 """
 
 from __future__ import annotations

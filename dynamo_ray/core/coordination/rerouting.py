@@ -2,7 +2,7 @@
 
 A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
 That is safe, because a slot moves only after the receiver has all of the giver's writes. See the
-rule sealed-handover in docs/architecture.md.
+rule sealed-handover in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ the proposer about the partition's lines (vote histories).
 
 To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
 promise, and keeps the promises themselves in memory. After a restart it treats that limit as
-promised for every key of the partition. See the rule fsynced-votes in docs/architecture.md.
+promised for every key of the partition. See the rule fsynced-votes in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

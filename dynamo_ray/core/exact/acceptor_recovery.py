@@ -7,7 +7,7 @@ lost node no longer count. The heir then logs the registers and starts to vote.
 If too many other owners have lost their votes too, the heir waits until an operator accepts the
 data loss, and then merges what remains. With N = 1 there is no other owner, so it asks all nodes
 what they have kept from a move (spare_votes.py), and needs no operator.
-See the rule one-vote-history in docs/architecture.md.
+See the rule one-vote-history in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

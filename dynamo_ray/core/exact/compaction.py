@@ -10,7 +10,7 @@ register for a key then answers as if it had accepted a tombstone under that bal
     4. Once all of them have confirmed that, they delete the old tombstones that all had listed.
 
 When all owners are back, one more compaction overwrites the outdated values, and clears the cutoff.
-See the rule whole-removal in docs/architecture.md.
+See the rule whole-removal in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

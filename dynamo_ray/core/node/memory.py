@@ -2,7 +2,7 @@
 
 At its limit, a node refuses new data from clients, but still accepts copies from other nodes. At
 1.25 times the limit, it refuses those too. Writes that need no additional memory are always
-accepted. See the rule bounded-resources in docs/architecture.md.
+accepted. See the rule bounded-resources in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Each cell of the table says which writes of that kind are still accepted:
 
 The *reserve* is the disk space that is kept free for writing snapshots, and the disk is low on
 space when less than that is free. Reads are never refused here. See the rule bounded-resources in
-docs/architecture.md.
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ or expired more than `times.grace_s` ago, and removes each of them as follows:
 
 Every node must confirm, so nothing is removed while any node is unreachable. The same steps remove
 a writer's entry from a key's clock once none of that writer's versions is left. See the rule
-joint-removal in docs/architecture.md.
+joint-removal in docs/internals/invariants.md.
 """
 
 # The scan also replaces values that expired more than `times.purge_s` ago by their hashes. If only

@@ -10,7 +10,8 @@ data of one of these two groups:
     - All other owners, even if their copies are doubted. A write that none of them has is lost
       anyway. This lets a cluster recover after all its nodes have lost power.
 
-The node keeps retrying until it has that data. See the rule proven-copies in docs/architecture.md.
+The node keeps retrying until it has that data. See the rule proven-copies in
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations

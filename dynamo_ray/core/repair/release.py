@@ -6,7 +6,7 @@ receiver confirms it only if it knows of the change, and has not restarted since
 
 With that confirmation the giver deletes its copy (receive.py). If the receiver cannot confirm, or
 has left the cluster, the giver delivers the copy to the partition's owners as hints instead.
-See the rule sealed-handover in docs/architecture.md.
+See the rule sealed-handover in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ A move has five steps:
     4. The giver publishes the receiver as the slot's new owner in the view.
     5. The giver keeps its copy until the receiver confirms that it has taken over (release.py).
 
-See the rule sealed-handover in docs/architecture.md.
+See the rule sealed-handover in docs/internals/invariants.md.
 """
 
 # Slots are copied one at a time, but steps 2 to 4 run in batches, because every member must process

@@ -2,7 +2,7 @@
 
 When the giver has sent all data of a slot, the receiver fsyncs it and records on disk that it must
 keep that data. Without this record (a *grant*), the cleanup could delete the data before the
-receiver learns that it owns the slot. See the rule sealed-handover in docs/architecture.md.
+receiver learns that it owns the slot. See the rule sealed-handover in docs/internals/invariants.md.
 
 The cleanup handles a few keys per tick. If the node gave the partition away and the receiver has
 confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed move, it

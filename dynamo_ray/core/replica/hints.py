@@ -3,7 +3,7 @@
 A hint records that this node keeps its copy of a key for an owner. On every tick, the node sends
 each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after
 the owner has fsynced the copy. If the key changed during the delivery, the hint stays and the key
-is sent again. See the rule copy-with-hint in docs/architecture.md.
+is sent again. See the rule copy-with-hint in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

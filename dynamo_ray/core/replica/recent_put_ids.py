@@ -2,7 +2,7 @@
 
 A node normally recognises a retry by the put id in the version that the first attempt created. When
 that version is replaced or deleted, its put id is kept here for at least `keep_ms`, unless the size
-limit is reached first. See the rule known-outcomes in docs/architecture.md.
+limit is reached first. See the rule known-outcomes in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

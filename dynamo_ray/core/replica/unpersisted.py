@@ -2,7 +2,7 @@
 
 Each entry has a log position. A reply that contains a key waits until the log has reached the key's
 latest change. A failed append rolls back all unlogged changes, newest first. See the rule
-persist-first in docs/architecture.md.
+persist-first in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

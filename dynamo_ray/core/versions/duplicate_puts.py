@@ -3,7 +3,7 @@
 If an owner does not answer, the coordinator retries the put at another owner, and both may mint it.
 The put then has two versions with the same put id. When a client overwrites one of them, a mark in
 the key's clock records this, and reads hide the other. See the rule one-event in
-docs/architecture.md.
+docs/internals/invariants.md.
 """
 
 # There are three kinds of mark:

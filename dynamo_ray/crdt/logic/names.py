@@ -5,7 +5,7 @@ whose dot grants it a block of numbers. A second put then stores the entries und
 
 The entries are not named by the dot of their own put, because a retried put can be minted at two
 nodes. They would then have two names, and a removal that saw only one would leave the other behind.
-See the rule one-name in docs/architecture.md.
+See the rule one-name in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

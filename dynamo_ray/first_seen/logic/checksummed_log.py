@@ -4,7 +4,8 @@
 
 A log alone cannot show that its last segments are missing, or that a digest has changed. So an
 answer is held back until the seal covers the segments that it was computed from. Storing a seal
-overlaps with appending the next segment. See the rule sealed-claims in docs/architecture.md.
+overlaps with appending the next segment. See the rule sealed-claims in
+docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
 
 A key is granted only once its segment is stored, and a segment is computed from all earlier ones.
 The index is therefore only a cache, and any number of coordinators can serve the same set. See the
-rule first-claim in docs/architecture.md.
+rule first-claim in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

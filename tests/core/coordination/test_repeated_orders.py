@@ -2,7 +2,7 @@
 
 Mints, answers, copies and comparisons happen in random order, and some are lost. In the end all
 copies are equal, and a put is missing only if a later put replaced it. Readers see no replaced
-value and miss no live one, except in the rare cases listed in docs/decisions.md.
+value and miss no live one, except in the rare cases listed in docs/internals/decisions.md.
 """
 
 from __future__ import annotations

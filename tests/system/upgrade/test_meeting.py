@@ -1,4 +1,4 @@
-"""Tests that clients and members of different releases work together, as docs/upgrading.md says."""
+"""Tests that clients and members of different releases work together, as docs/operating/upgrading.md says."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.loopback import HOST, until
 from tests.support.loopback import run_for_real as run
 from tests.system.upgrade.releases import COMMITS, HERE, ROOT, release, sources
 
-PAGE = ROOT / "docs/upgrading.md"
+PAGE = ROOT / "docs/operating/upgrading.md"
 SOME_S = 0.5
 
 
