@@ -44,10 +44,10 @@ def _ray_address(profile: Profile | None) -> str | None:
 
 
 def connect_ray(profile: Profile | None) -> str | None:
-    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster import running
 
     if profile and "token_path" in profile.ray:
-        local_ray.use(profile.ray)
+        running.use(profile.ray)
     return _ray_address(profile)
 
 

@@ -202,7 +202,7 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     if is_new:
         nodes = f"{count} node{'s' * (count != 1)}"
         plan = f"cluster {name}: {nodes}, {about}; new, its data in {folder}{where}"
-    else:  # the charter has only the first nodes, which may have changed since
+    else:  # the config has only the first nodes, which may have changed since
         plan = f"cluster {name}: starts again, from its data in {folder} ({about})"
     if is_new and settings.n == 1:
         plan += (
@@ -245,26 +245,26 @@ def _start_members(
 def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
-    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster import running
 
     if old and old.ray.get("started_here"):
         release_ray(name, old.ray)
     with _spinner("starting Ray"):
-        instance = local_ray.launch()
+        instance = running.launch()
     ray = {**instance, "started_here": True}
     try:
         # Record the Ray instance first, so that `stop` can find it if this command is killed.
         note_start(Profile(name, "", [], "", str(folder.absolute()), instance["address"], ray))
-        local_ray.use(instance)
+        running.use(instance)
         with _spinner("starting the cluster"):
             begin(instance["address"])
         save_profile(replace(_saved_profile(name), ray=ray))
     except BaseException:
         with signals_ignored():
-            local_ray.end(instance)
+            running.end(instance)
             remove_profile(name)
         raise
-    local_ray.leave(instance)
+    running.leave(instance)
 
 
 @contextmanager

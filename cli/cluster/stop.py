@@ -71,12 +71,11 @@ def _is_stopped(name: str) -> bool:
 
 
 def _remove_leftovers(name: str) -> None:
-    from dynamo_ray.actors.ray_cluster import local_ray
     from dynamo_ray.cluster import running
 
     left = load_profile(name) or load_stopped(name)
     if left and left.ray.get("started_here"):
-        local_ray.end(left.ray)
+        running.end(left.ray)
     running.clear_abandoned()
     remove_profile(name)
 
@@ -119,13 +118,13 @@ def _check_gone(profile: Profile | None, error: DynamoError) -> None:
 
 def release_ray(name: str, instance: dict[str, Any]) -> None:
     """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
-    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster import running
     from dynamo_ray.cluster.running import transfer_ray
 
     if transfer_ray(name, instance):
-        local_ray.leave(instance)
+        running.leave(instance)
     else:
-        local_ray.end(instance)
+        running.end(instance)
 
 
 def _data_location(name: str) -> str:

@@ -162,7 +162,7 @@ def _start_command() -> str:
 
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
-    from dynamo_ray.actors.ray_cluster import local_ray
+    from dynamo_ray.cluster import running
 
     try:
         starting.wait(START_S)
@@ -170,7 +170,7 @@ def _end(starting: subprocess.Popen[bytes]) -> None:
         starting.kill()
     profile = load_profile(NAME)
     if profile is not None:
-        local_ray.end(profile.ray)
+        running.end(profile.ray)
 
 
 def _show(measures: Measurements) -> None:

@@ -193,7 +193,7 @@ async def transfers(
         async with connected(target, members_only=True) as connection:
             status = await connection.status()
             requested = len(connection.client.session.placement().under_way)
-        # The view also counts moves whose giver is down or has not yet received the request.
+        # The view also counts moves whose source is down or has not yet received the request.
         left = max(requested, sum(node.handover.get("left", 0) for node in status.nodes))
         if not watch or not left:
             break

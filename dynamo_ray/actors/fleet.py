@@ -63,7 +63,7 @@ CLASSES = {
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """A cluster's charter, view and secrets: all that is needed to reach it or to start members."""
+    """A cluster's config, view and secrets: all that is needed to reach it or to start members."""
 
     config: ClusterConfig
     view: View
@@ -214,7 +214,7 @@ def _members() -> list[list[str]]:
 
 
 def locate(cluster: str) -> ClusterInfo:
-    """Return a cluster's charter, view and secrets, as reported by the first member to answer."""
+    """Return a cluster's config, view and secrets, as reported by the first member to answer."""
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
     members.sort(key=lambda one: (one[0] == NODE, random.random()))  # spreads the clients' lookups
     calls: list[Any] = []

@@ -1,4 +1,4 @@
-"""The loop in which a coordinator follows Ray's machines (core/membership/following.py).
+"""The loop that adds and replaces nodes as machines come and go (core/membership/following.py).
 
 Only the leader looks at machines and nodes. The others read the setting and the journal.
 """

@@ -1,4 +1,4 @@
-"""The setting and the journal for following Ray's machines, kept in Ray's key-value store.
+"""The setting and the journal of `--follow-machines`, kept in Ray's key-value store.
 
 That store has no compare-and-swap, but it can create a key only if the key is absent. So each
 version of the journal has a key of its own, and the highest version counts.

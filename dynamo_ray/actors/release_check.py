@@ -50,7 +50,7 @@ def running(actor: Any, label: str) -> dict[str, Any]:
 
 
 def installed(actor: Any) -> dict[str, Any]:
-    """Return the release and level that the member would run after a restart."""
+    """Return the release and feature level that the member would run after a restart."""
     output, problem = _run_python(_IMPORT_CODE)
     if output and not problem:
         *_, version, level = output.split()

@@ -1,4 +1,4 @@
-"""The status of following Ray's machines, combined from the coordinators' reports."""
+"""The status of `--follow-machines`, combined from the coordinators' reports."""
 
 from __future__ import annotations
 

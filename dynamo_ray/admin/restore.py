@@ -62,7 +62,7 @@ RETRY_FIRST_S, RETRY_MAX_S = 0.05, 1.0
 
 
 class ClusterInternals(NamedTuple):
-    """A running cluster's charter, view and secrets."""
+    """A running cluster's config, view and secrets."""
 
     config: ClusterConfig
     view: View

@@ -28,7 +28,7 @@ SHORTENED = 0.9
 
 
 async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
-    """Return the root of each composite in the backup, by the composite's id.
+    """Return the root key of each multi-key object in the backup, by the object's id.
 
     Raises BadRequestError or BackupRefusedError if the restore would leave one of them incomplete.
     """
@@ -94,7 +94,7 @@ class ExactRestorer:
         return self._done
 
     def _root_of(self, key: bytes) -> bytes:
-        """Return the root of the backup's composite to which `key` belongs, or else `key`."""
+        """Return the root key of the multi-key object to which `key` belongs, or else `key`."""
         return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
@@ -182,7 +182,7 @@ class ExactRestorer:
         return not self._is_same(row, found) and not self._has_expired(row)
 
     def _is_taken(self, row: ExactRow, found: ExactResult) -> bool:
-        """Return whether writing the row would give a held lock to a lease that has run out."""
+        """Return whether the row is an expired lock that would overwrite a lock that is held."""
         return found.value is not None and self._has_expired(row)
 
     def _outcome(self, row: ExactRow, found: ExactResult, is_written: bool) -> Outcome:

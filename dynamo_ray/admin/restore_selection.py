@@ -18,7 +18,8 @@ EXAMPLES = 5
 def own_prefix(key: bytes) -> bytes:
     """Return the longest prefix that selects an exact key.
 
-    A thread or set counts as a folder, so that `t1/` selects `t1` without `t10`.
+    A LangGraph thread or first_seen set counts as a folder, so that `t1/` selects `t1` without
+    `t10`.
     """
     return key + b"/" if is_thread_or_set(key) else key
 

@@ -43,7 +43,7 @@ class _Contents(NamedTuple):
 
 
 def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
-    """Decide on a key whose state in the backup, `saved`, is merged with its state `held`."""
+    """Return the result of merging a key's state in the backup with its current one, `held`."""
     if held in (None, saved) and _is_plain(saved):
         return Decision(Outcome.PRESENT if held else Outcome.RESTORED, False, saved)
     wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
@@ -61,7 +61,7 @@ def merging(held: bytes | None, saved: bytes, now_ms: int) -> Decision:
 
 
 def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_ms: int) -> Decision:
-    """Decide on a key that must get the values of `saved`. `writer` is the restore's writer id."""
+    """Return the write, under the id `writer`, that gives a key the backup's values `saved`."""
     if held == saved and _is_plain(saved):
         return Decision(Outcome.PRESENT, False, saved)
     both = merge(held or saved, saved)
@@ -87,7 +87,7 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:
-    """Decide on a key that the backup lacks. Return None if it has no value either."""
+    """Return what to report for a key that the backup lacks, or None if it has no value."""
     if _is_plain(held):
         return Decision(Outcome.ONLY_IN_CLUSTER, False, held)
     live = live_versions(held, now_ms)

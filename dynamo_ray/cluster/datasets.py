@@ -412,7 +412,7 @@ async def _tables(read: ReadSpec, partitions: Sequence[int]) -> AsyncGenerator[p
 
 def _values(read: ReadSpec, key: bytes, siblings: Sequence[Sibling], shared: int) -> list[Any]:
     """Return the `value` of each row of a key. `shared` of its `siblings` are shared values."""
-    if shared > 1:  # they could not be folded, and a resolver would drop some of their changes
+    if shared > 1:  # they could not be merged, and a resolver would drop some of their changes
         stored = [one.value for one in siblings]
         return [stored] if read.siblings == LIST else stored
     return [_value(read, key, siblings)]
@@ -482,7 +482,7 @@ def _items(writing: WriteSpec, given: Iterable[pa.Table]) -> Iterator[Item | Fai
             for key, value in zip(keys, values, strict=True):
                 item = _item(key, value, encode, problem)
                 if isinstance(item, Item) and SHARED.matches(item.value):
-                    # These rows may be siblings that `read_dataset` could not fold.
+                    # These rows may be siblings that `read_dataset` could not merge.
                     item = item._replace(beside=key == previous or not _is_readable(item.value))
                 previous = key
                 yield item

@@ -85,7 +85,7 @@ def delete_cluster(
 
 
 def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoppedCluster:
-    """Return a stopped cluster's charter, directory and machines.
+    """Return a stopped cluster's config, directory and machines.
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
     """

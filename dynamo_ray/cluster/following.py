@@ -1,4 +1,4 @@
-"""Switching the following of Ray's machines on or off.
+"""Switches `--follow-machines` on or off, which adds and replaces nodes as machines come and go.
 
 A running cluster has the setting in Ray (actors/following_store.py), and a stopped one in
 CLUSTER.json. A change writes both.

@@ -228,7 +228,7 @@ class Cluster(NodeChanges, ClusterAddOns):
     def __repr__(self) -> str:
         if self._is_stopped:
             return f"Cluster({self.name!r}, stopped)"
-        try:  # the charter has only the first nodes, and any process can add or remove one
+        try:  # the config has only the first nodes, and any process can add or remove one
             count = run_in_thread(count_nodes(self.addresses, self.token))
         except DynamoError:
             return f"Cluster({self.name!r}, not answering)"
@@ -236,7 +236,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
 
 def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
-    """Fetch the charter, view and secrets of the running cluster `name` from Ray."""
+    """Fetch the config, view and secrets of the running cluster `name` from Ray."""
     from dynamo_ray.actors.ray_cluster import attaching
 
     attaching.attach_ray(ray_address)

@@ -22,7 +22,6 @@ from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
-from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
 from dynamo_ray.wire.certificates import WILDCARD_HOSTS
 
@@ -193,9 +192,7 @@ def _start(
         token="",
         data_dir=str(folder.absolute()),
         ray_address=address,
-        ray={"temp_dir": ray_internals.temp_dir(), "address": address}
-        if owns_ray
-        else files.access_to(address, name),
+        ray=attaching.own_ray() if owns_ray else files.access_to(address, name),
     )
     files.note_start(profile)
     try:

@@ -44,7 +44,7 @@ POLL_S, POLL_S_MAX = 0.2, 2.0
 class Transfers:
     """The progress of slot moves, as reported while nodes are added, drained or replaced.
 
-    `left` counts the slots still to move. `giving` maps each giver's name to the status of its
+    `left` counts the slots still to move. `giving` maps each source's name to the status of its
     moves (docs/operating/nodes.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
@@ -62,7 +62,7 @@ def no_progress(transfers: Transfers) -> None:
 
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
-    """Query the cluster `name`; return (slot owners, progress of moves, node statuses by name)."""
+    """Query the cluster `name`; return (slot owners, progress of transfers, node statuses)."""
     place, described = actors.fleet.survey(name)
     placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
@@ -72,7 +72,7 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 
 
 def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
-    """Request the slot moves that would balance the ring, and return their number.
+    """Request the slot transfers that would balance the ring, and return their number.
 
     Does nothing and returns 0 while other slots are moving. Unless `forced` is set, raises
     UnsafeChangeError if a partition that would move has fewer than W live copies.
@@ -95,7 +95,7 @@ def settle(
     forced: bool = False,
     known: Plan | None = None,
 ) -> None:
-    """Request slot moves and wait until the ring is balanced, calling `moved` with the progress.
+    """Request transfers and wait until the ring is balanced, calling `moved` with the progress.
 
     Unless `forced` is set, raises UnsafeChangeError if a partition to be moved has fewer than W
     live copies. Raises TimeoutError after `timeout_s`. Moves that have begun continue in both
@@ -261,7 +261,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return the number of doubted partitions on `node` in the cluster `name`."""
+    """Return the number of possibly incomplete partitions on `node` in the cluster `name`."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))

@@ -41,7 +41,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterConfig | None:
-    """Check that a cluster can start in `folder`. Return its charter, or None if it would be new.
+    """Check that a cluster can start in `folder`. Return its config, or None if it would be new.
 
     Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
     """

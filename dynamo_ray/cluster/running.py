@@ -30,6 +30,9 @@ from dynamo_ray.profiles.files import (
 from dynamo_ray.profiles.locks import is_held, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, known_clusters, nothing_runs
 
+# For the command line, which may reach Ray only through this package.
+launch, use, leave, end = local_ray.launch, local_ray.use, local_ray.leave, local_ray.end
+
 PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
 CLUSTER_VARIABLE = "DYNAMO_RAY_CLUSTER"

@@ -106,7 +106,7 @@ class StartArguments:
         return int(self.settings.get("n", min(usual, nodes)))
 
     def config(self, name: str) -> ClusterConfig:
-        """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
+        """Build a new cluster's config from these arguments. Raises SettingsError if invalid."""
         usual, copies = Settings(), self.copies
         quorums = {"n": copies, "r": min(usual.r, copies), "w": min(usual.w, copies)}
         settings = with_values(usual, quorums | self.settings)
@@ -169,7 +169,7 @@ class StartArguments:
         return [(zone, "") for zone in self._zones(count)]
 
     def check(self, config: ClusterConfig) -> None:
-        """Raise SettingsError if an argument differs from the charter of a running cluster."""
+        """Raise SettingsError if an argument differs from the config of a running cluster."""
         self._check_fixed(config)
         changes = differences(config.settings, changed(config.settings, self.settings))
         for name in sorted(changes.keys() & flat(self.settings).keys()):
@@ -180,7 +180,7 @@ class StartArguments:
             )
 
     def applied_to(self, config: ClusterConfig) -> ClusterConfig:
-        """Return the charter with which a stopped cluster starts. Raises SettingsError."""
+        """Return the config with which a stopped cluster starts. Raises SettingsError."""
         self._check_fixed(config)
         settings = changed(config.settings, self.settings)
         # The arguments may come from a script that is older than the last change.

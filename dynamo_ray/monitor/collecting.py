@@ -44,7 +44,7 @@ class Collector:
     async def poll(self, within_s: float = TIMEOUT_S) -> Sample:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
-        Raises ClusterConfigError if the cluster's charter was written by a newer release.
+        Raises ClusterConfigError if the cluster's config was written by a newer release.
         """
         began = time.perf_counter()
         self._at = max(time.time(), self._at + 0.001)

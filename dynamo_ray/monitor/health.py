@@ -24,7 +24,7 @@ FAILED = ("failed", "unknown")
 BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_total"
 # Report CPU starvation if members wait for a CPU for more than this fraction of the time.
 STARVED_SHARE = 1 / 3
-# Failure rates up to this fraction do not affect the verdict.
+# Failure rates up to this fraction do not affect the health.
 FEW_FAILURES = 0.01
 STATE_PHRASES = {
     "down": ("is down", "are down"),

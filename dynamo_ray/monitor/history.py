@@ -23,7 +23,7 @@ from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Sample
 
 RECOVERING, LEFT = "recovering", "left"
 HOUR_S = 3600.0
-BLOCK_SAMPLES = 300  # readings per block; a block is compressed and discarded as a whole
+BLOCK_SAMPLES = 300  # samples per block; a block is compressed and discarded as a whole
 LONG_RECOVERY_S = 1.0
 ProcessId = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
 
@@ -38,7 +38,7 @@ class Run(NamedTuple):
 
 
 class History:
-    """The last hour of a cluster's metrics and member states, built from one reading per poll."""
+    """The last hour of a cluster's metrics and member states, built from one sample per poll."""
 
     def __init__(self, keep_s: float = HOUR_S) -> None:
         self._keep_s = keep_s

@@ -1,4 +1,4 @@
-"""Defines a *reading*: the status and metrics of all members of a cluster, from one poll.
+"""Defines a *sample*: the status and metrics of all members of a cluster, from one poll.
 
 Some metrics are reported by the members (core/metrics/families.py), and others are derived from
 their status. Both are stored by member name and then by metric name. Each metric is a list of rows,
@@ -26,7 +26,7 @@ Owners = tuple[tuple[str, ...], ...]
 class Sample:
     """The status and metrics of all members of a cluster, collected in one poll."""
 
-    at: float  # Unix time of the poll; strictly increasing from one reading to the next
+    at: float  # Unix time of the poll; strictly increasing from one sample to the next
     took_s: float
     status: Status
     owners: Owners  # owner names per partition; the object is reused while they are unchanged

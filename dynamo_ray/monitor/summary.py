@@ -1,4 +1,4 @@
-"""Builds the "story": the summary of a cluster that the live page and `dynamo-ray top` show."""
+"""Builds the summary of a cluster that the live page and `dynamo-ray top` show."""
 
 from __future__ import annotations
 

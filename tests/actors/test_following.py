@@ -1,4 +1,4 @@
-"""Tests of the Ray side of following machines, with Ray replaced by fakes."""
+"""Tests of the Ray side of `--follow-machines`, with Ray replaced by fakes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def store(monkeypatch):
 
 
 def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
-    """Return loops that observe `model`, and append their looks and effects to `calls`."""
+    """Return loops that observe `model`, and append their polls and effects to `calls`."""
 
     class Loop(FollowingLoop):
         def _observe(self):
@@ -82,7 +82,7 @@ def test_each_version_of_the_journal_is_written_once(store):
     assert read_journal(ID) == Journal(19, "c1") and len(store) == 1
 
 
-def test_one_of_256_coordinators_looks_at_the_machines_and_none_if_following_is_off():
+def test_only_the_leader_polls_ray_and_only_with_follow_machines():
     calls: list[Any] = []
     pool = pool_of(Model(), 256, calls)
     for setting in (300.0, 0.0):
@@ -93,7 +93,7 @@ def test_one_of_256_coordinators_looks_at_the_machines_and_none_if_following_is_
         assert following_status([loop.status() for loop in pool]).replace_after_s == setting
 
 
-def test_leader_that_was_overtaken_while_it_looked_does_nothing():
+def test_leader_that_is_deposed_while_it_polls_changes_nothing():
     model, calls = Model(), list[Any]()
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
@@ -103,7 +103,7 @@ def test_leader_that_was_overtaken_while_it_looked_does_nothing():
     assert calls == ["look"]
 
 
-def test_status_and_log_report_a_failure_once_and_status_a_stuck_loop(monkeypatch, caplog):
+def test_failure_is_reported_once_and_status_shows_a_stuck_loop(monkeypatch, caplog):
     def refuse(*_):
         raise BadRequestError("its release is too old")
 
@@ -147,7 +147,7 @@ def test_machine_is_gone_only_if_it_is_dead_or_the_head_cannot_reach_it(monkeypa
 
 
 class SpreadRay:
-    """A loop over `model`, in which n4's machine is gone. Tasks hang where a disk is None."""
+    """A simulated cluster that has lost n4's machine. Tasks hang where a disk is None."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         model = self.model = Model()
@@ -174,7 +174,7 @@ class SpreadRay:
             "ray_nodes_of": lambda _: set(),
             "probe_from_head": lambda _, ids: dict.fromkeys(ids, True),
         }
-        for module in (placement, presence, following):
+        for module in (placement, presence, following, presence.ray_internals):
             for name in fakes.keys() & vars(module).keys():
                 monkeypatch.setattr(module, name, fakes[name])
         info = ClusterInfo(model.placement.config, View(), [], spread_dir="data")
@@ -230,7 +230,9 @@ def test_node_commands_use_a_host_without_its_disk_only_to_replace_its_node(monk
 
 
 @pytest.mark.parametrize(("address", "is_used"), [("other", True), ("n4", False)])
-def test_host_name_of_a_disk_that_is_in_use_elsewhere_does_not_count(monkeypatch, address, is_used):
+def test_reused_host_name_is_a_new_machine_if_its_old_disk_is_elsewhere(
+    monkeypatch, address, is_used
+):
     ray = SpreadRay(monkeypatch)
     ray.join(address, "host-n1", "")
     ray.run()
@@ -268,7 +270,7 @@ def test_worker_whose_tasks_hang_does_not_postpone_a_replacement(monkeypatch):
     assert "slow" in [one.name for one in placement.named_disks("data")]
 
 
-def test_setting_is_validated(tmp_path):
+def test_follow_machines_setting_is_validated(tmp_path):
     assert [*map(plain_following, (None, True, False, 60))] == [None, 300, 0, 60]
     for wrong in (1, -60, float("nan"), float("inf")):
         with pytest.raises(SettingsError):

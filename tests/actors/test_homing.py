@@ -20,7 +20,7 @@ CONFIG = ClusterConfig(bytes(16), "carts", Settings(partitions=4), NODES)
 
 
 class Fake:
-    """A spread cluster. At first, each machine's Ray node has the machine's name as its id."""
+    """A fake cluster on three machines. At first, a Ray node's id is its machine's name."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.on = {f"{role}{i}": f"m{i}" for role in "nc" for i in (1, 2, 3)}
@@ -89,7 +89,7 @@ def test_node_restarts_only_if_it_is_silent_and_its_disk_is_elsewhere(fake: Fake
     assert fake.due() == []
 
 
-def test_pool_is_made_to_match_the_ring_unless_its_size_is_fixed(
+def test_each_node_gets_a_coordinator_unless_their_number_is_fixed(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes: list[Any] = []

@@ -54,7 +54,9 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def test_ending_other_ray_keeps_connection_to_this_one(ray_here: str, tmp_path: Path) -> None:
+def test_stopping_another_ray_cluster_keeps_this_process_connected(
+    ray_here: str, tmp_path: Path
+) -> None:
     import ray
 
     from dynamo_ray.actors.ray_cluster import local_ray

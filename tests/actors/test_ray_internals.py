@@ -50,7 +50,7 @@ def test_ray_without_its_private_api_gets_a_fallback_or_a_refusal(name, monkeypa
     assert len(caplog.records) == (name in ("draining_nodes", "actors_on"))
 
 
-def test_ci_tests_both_ends_of_the_range_of_ray():
+def test_ci_tests_the_oldest_and_newest_supported_ray():
     (oldest,) = {*re.findall(r'"ray(?:\[\w+\])?([<>=].*?)"', (ROOT / "pyproject.toml").read_text())}
     assert f"with-ray {oldest.removeprefix('>=')}.0 " in (ROOT / ".ci/run").read_text()
     assert f"\nray=={ray_internals.NEWEST_TESTED}." in (ROOT / "constraints.txt").read_text()

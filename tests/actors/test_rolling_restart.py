@@ -16,7 +16,9 @@ pytestmark = pytest.mark.ray
 
 
 @pytest.mark.parametrize("name", ["n2", "c1"])
-def test_renewed_member_restarts_at_same_address(cluster: dynamo_ray.Cluster, name: str) -> None:
+def test_member_keeps_its_address_in_a_rolling_restart(
+    cluster: dynamo_ray.Cluster, name: str
+) -> None:
     seen = rolling_restart.observe(cluster.name)
     assert {(one.runs, one.level) for one in seen.members} == {(VERSION, LATEST)}
     assert seen.lasting == {one.name for one in seen.members}
@@ -38,7 +40,7 @@ def test_version_query_waits_for_slow_member(
     cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow member's release is still determined, so that it is not mistaken for an old one."""
-    answers_s, running = 5.0, rolling_restart.release_check.running
+    answers_s, running = 2.0, rolling_restart.release_check.running
 
     def busy(actor: Any, label: str) -> dict[str, Any]:
         import time

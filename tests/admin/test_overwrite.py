@@ -212,7 +212,7 @@ def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(sto
     story(scenario, settings=Settings(partitions=4, times=times))
 
 
-def test_the_mistake_does_not_return_from_a_node_that_was_down(story: Any) -> None:
+def test_value_undone_by_a_restore_does_not_return_from_a_node_that_was_down(story: Any) -> None:
     async def scenario(site: Site) -> None:
         client, cluster = site.client, site.cluster
         await make_mistakes(site)
@@ -232,7 +232,7 @@ def test_the_mistake_does_not_return_from_a_node_that_was_down(story: Any) -> No
     story(scenario)
 
 
-def test_the_mistake_does_not_return_from_the_hints_of_stand_ins(
+def test_value_undone_by_a_restore_does_not_return_by_hinted_handoff(
     story: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -273,7 +273,7 @@ def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(stor
     story(scenario, nodes=5)
 
 
-def test_a_repetition_completes_an_overwrite_that_reached_one_owner(
+def test_second_restore_completes_an_overwrite_that_reached_one_replica(
     story: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     merge = _Restorer._merge
@@ -360,7 +360,7 @@ def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
-def test_a_lease_that_ran_out_takes_no_lock_in_another_cluster(
+def test_restoring_an_expired_lock_does_not_replace_a_held_one(
     story: Any, tmp_path: Path, overwrite: bool
 ) -> None:
     async def scenario(site: Site) -> None:
@@ -400,7 +400,7 @@ def test_a_dry_run_tells_older_from_newer_tombstones(story: Any, tmp_path: Path)
     story(scenario)
 
 
-def test_an_overwritten_root_does_not_outlive_its_parts(story: Any) -> None:
+def test_restored_multi_key_object_expires_no_later_than_its_parts(story: Any) -> None:
     root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
 
     async def scenario(site: Site) -> None:
@@ -433,7 +433,7 @@ def test_a_restore_says_that_the_backup_lacks_exact_keys(story: Any) -> None:
 
 @pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
 @pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
-def test_a_set_of_first_seen_goes_back_as_a_whole(story: Any, mistake: str, prefix: bytes) -> None:
+def test_first_seen_set_is_restored_as_a_whole(story: Any, mistake: str, prefix: bytes) -> None:
     async def scenario(site: Site) -> None:
         exact = site.client.exact
         for key in "abc":
@@ -455,7 +455,7 @@ def test_a_set_of_first_seen_goes_back_as_a_whole(story: Any, mistake: str, pref
     story(scenario)
 
 
-def test_the_id_of_a_set_is_restored_only_after_its_whole_log(
+def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
     story: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
@@ -481,7 +481,9 @@ def test_the_id_of_a_set_is_restored_only_after_its_whole_log(
     story(scenario)
 
 
-def test_a_merge_restores_no_set_whose_log_stays_deleted(story: Any, tmp_path: Path) -> None:
+def test_merging_restore_skips_a_first_seen_set_whose_data_was_deleted(
+    story: Any, tmp_path: Path
+) -> None:
     async def scenario(site: Site) -> None:
         for key in "abc":
             await site.client.exact.first_seen([key])

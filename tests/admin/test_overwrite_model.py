@@ -48,7 +48,7 @@ async def change(client: AsyncClient, rng: Random, model: Model, kind: str, key:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_an_overwrite_agrees_with_a_model(story: Any, seed: int) -> None:  # noqa: F811
+def test_overwriting_restore_agrees_with_a_dict_model(story: Any, seed: int) -> None:  # noqa: F811
     rng, model = Random(seed), Model()
     # Writers go on changing `busy`, which the prefix selects, and `others`, which it does not.
     quiet, busy, others = keys("p:quiet"), keys("p:busy"), keys("q")

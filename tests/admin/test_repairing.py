@@ -138,7 +138,7 @@ def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
     run(scenario(), 40)
 
 
-def test_client_may_compare_copies_but_not_send_confirm(tmp_path: Path) -> None:
+def test_client_may_compare_replicas_but_not_declare_them_complete(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             record = cluster.nodes["n1"].record

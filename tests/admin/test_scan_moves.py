@@ -71,7 +71,7 @@ async def newcomer(cluster: Loopback, name: str) -> NodeServer:
 
 
 async def move(cluster: Loopback, source: NodeServer, target: NodeServer) -> None:
-    """Move the giver's slot, and wait until all nodes know and the giver has deleted its data."""
+    """Move the source's slot, and wait until all nodes know and the source has deleted its data."""
     slot = source.ring.slots.index(source.me)
     source.learn(source.placement.with_transfer_requests([(slot, target.me)], os.urandom(8)))
     others = list(cluster.nodes.values())
@@ -315,7 +315,7 @@ def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
 def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A partition refuses writes during a handover, so its copies may differ for longer."""
+    """A partition refuses writes during a transfer, so its copies may differ for longer."""
     monkeypatch.setattr("dynamo_ray.admin.verify.SETTLE_S", 0.2)
 
     async def scenario(is_on_its_way: bool) -> bool:

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from cli.main import run
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.support.loopback import Threaded
 
@@ -110,7 +111,7 @@ def carts(served: Threaded, at_home: Path) -> Threaded:
 @pytest.fixture
 def fragile(tmp_path: Path, at_home: Path) -> Iterator[Threaded]:
     """A cluster for a single test, which may break it."""
-    with Threaded(tmp_path / "fragile") as threaded:
+    with Threaded(tmp_path / "fragile", settings=Settings(partitions=32)) as threaded:
         yield known_as("fragile", threaded)
 
 

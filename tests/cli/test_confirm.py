@@ -17,16 +17,16 @@ from tests.cli.conftest import ROOT, Command
 # repair` prompts outside one.
 ASKS = """
 import sys; sys.path.insert(0, {root!r})
-from cli import options
+from cli import options, registration
 from cli.confirm import confirmed
 import typer
 app = typer.Typer(add_completion=False)
 
-@options.command(app, "plain")
+@lambda function: registration.command(app, function, "plain")
 def plain(change: options.Change) -> None:
     print("confirmed" if confirmed(change, "the plan") else "dry")
 
-@options.command(app, "async")
+@lambda function: registration.command(app, function, "async")
 async def in_a_coroutine(change: options.Change) -> None:
     print("confirmed" if confirmed(change, "the plan") else "dry")
 

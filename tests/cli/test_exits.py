@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from cli.exits import CommandError, Exit, exit_status_of
-from cli.keys import put
 from dynamo_ray import errors
 from dynamo_ray.core.settings import SettingsError
 from tests.cli.conftest import Command
@@ -52,7 +51,7 @@ def test_each_error_gives_its_exit_code_and_one_line(
     def fail(target: object) -> None:
         raise error
 
-    monkeypatch.setattr(put, "connected", fail)
+    monkeypatch.setattr("cli.keys.get.connected", fail)
     done = dr("get", "k")
     assert done.code == code and done.out == b""
     assert code == 130 or (done.err.startswith("error: ") and done.err.count("\n") == 1)
@@ -70,7 +69,7 @@ def test_internal_error_exits_1_and_says_how_to_get_traceback(
     def fail(target: object) -> None:
         raise RuntimeError("nobody thought of this")
 
-    monkeypatch.setattr(put, "connected", fail)
+    monkeypatch.setattr("cli.keys.get.connected", fail)
     done = dr("get", "k")
     assert done.code == 1 and "DYNAMO_RAY_TRACEBACK=1" in done.err
 

@@ -30,5 +30,5 @@ def test_no_error_follows_a_result(dr: Command, carts: Threaded) -> None:
     assert done.code == 3 and "error" not in done.json
 
 
-def test_a_key_named_like_the_option_asks_for_no_json(dr: Command) -> None:
+def test_key_that_looks_like_the_json_option_does_not_switch_it_on(dr: Command) -> None:
     assert dr("get", "-c", "unknown", "--", "--json").out == b""

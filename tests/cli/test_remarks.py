@@ -117,7 +117,7 @@ def test_an_estimated_number_of_keys_is_marked(capsys: pytest.CaptureFixture[str
     assert "~300,000" in text and " 400,000" in text
 
 
-def test_copies_that_share_a_place_without_need_get_a_warning() -> None:
+def test_status_warns_if_replicas_needlessly_share_a_machine_or_zone() -> None:
     members = members_at("a1", "a1", "a2", "b1", "c1")
     start = placed(ClusterConfig(bytes(16), "carts", Settings(partitions=4), members), View())
     assert not status_from(start, {})[0].crowded
@@ -135,7 +135,7 @@ def test_status_says_if_all_copies_share_a_machine(capsys: pytest.CaptureFixture
     assert "share one machine" not in shown(capsys, *apart)
 
 
-def test_status_shows_the_latest_report_on_following(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_the_latest_automatic_node_changes(capsys: pytest.CaptureFixture[str]) -> None:
     old = {"version": 1, "leader": "c1", "replace_after_s": 300.0, "problem": "", "age_s": 500.0}
     old |= {"done": [], "waiting": []}
     new = old | {"version": 2, "age_s": 1.0, "done": [[0, "added n4"]], "waiting": ["n2 stays"]}

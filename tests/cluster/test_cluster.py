@@ -72,7 +72,7 @@ def started_with(
 
 
 def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    """NumPy and pandas values become plain ones, because the charter is stored as JSON."""
+    """NumPy and pandas values become plain ones, because the config is stored as JSON."""
     arguments, pool = started_with(
         monkeypatch,
         nodes=np.int64(4),

@@ -295,7 +295,7 @@ def test_replicas_are_on_distinct_machines_with_16_nodes_each(count: int | str) 
 def test_cores_option_gives_one_node_per_core(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(founding, "cores", lambda: 16)
+    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 16)
     assert len(each("cores").config("x").members) == 16
     assert len(each(4).config("x").members) == 4
     assert each("cores", settings={"partitions": 8}).config("x").settings.partitions == 8
@@ -307,9 +307,9 @@ def test_restart_after_core_count_change_keeps_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A script with the same start command still works after the machine gets more cores."""
-    monkeypatch.setattr(founding, "cores", lambda: 4)
+    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 4)
     first = create_or_read(tmp_path, "x", each("cores"))
-    monkeypatch.setattr(founding, "cores", lambda: 64)
+    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 64)
     for same in (each("cores"), each(4), arguments(), arguments(nodes=4)):
         assert create_or_read(tmp_path, "x", same).config == first.config
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=4, not 5"):
@@ -360,8 +360,11 @@ def test_single_machine_cluster_is_refused_on_several_machines() -> None:
         absent_nodes(known, THREE, "ray")
 
 
-def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> None:
+def test_failed_creation_is_undone_on_all_machines_or_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If a node directory is in use on one machine, the creation is not undone on any machine."""
+    monkeypatch.setattr(founding, "UNDO_S", 0.1)
     folder = tmp_path / "carts"
     founded = create_or_read(folder, "carts", on(THREE))
     disks = {machine.name: tmp_path / machine.name for machine in THREE}
@@ -382,7 +385,7 @@ def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> No
 
 
 def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
-    """Threads that create the same cluster at once all get the same charter and secrets."""
+    """Threads that create the same cluster at once all get the same config and secrets."""
     for turn in range(10):
         folder, all_found = tmp_path / str(turn), []
         gate = threading.Barrier(4)
@@ -541,7 +544,7 @@ def test_full_disk_does_not_prevent_start_of_existing_cluster(
     def full(**_: Any) -> Any:
         raise OSError(reason, os.strerror(reason))
 
-    monkeypatch.setattr(founding, "TemporaryFile", full)
+    monkeypatch.setattr("dynamo_ray.cluster.preparing.TemporaryFile", full)
     with pytest.raises(DataDirectoryError, match="nothing can be written"):
         check_writable(tmp_path)
     identity_of(tmp_path, "n1")

@@ -130,7 +130,9 @@ def test_deletion_keeps_what_may_be_another_clusters(hosts: Hosts, spread: bool)
 
 
 @pytest.mark.parametrize("options", [{"n": 6}, {"zones": ["a"]}, {"weights": [1]}])
-def test_refused_start_names_no_disk(hosts: Hosts, options: dict[str, Any]) -> None:
+def test_refused_start_writes_no_machine_name_to_any_disk(
+    hosts: Hosts, options: dict[str, Any]
+) -> None:
     with pytest.raises(SettingsError):
         hosts.start(**options)
     assert not hosts.files()

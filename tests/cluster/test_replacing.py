@@ -154,7 +154,7 @@ def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> Non
     ("zones", "each", "words"),
     [("abcab", 1, "2 instead of 3 zones"), ([""] * 3, 2, "2 instead of 3 machines")],
 )
-def test_draining_the_last_node_of_a_place_warns(zones, each, words, monkeypatch) -> None:
+def test_draining_the_last_node_of_a_machine_or_zone_warns(zones, each, words, monkeypatch) -> None:
     cluster = Fake(monkeypatch, zones, each=each)
     monkeypatch.setattr(node_changes, "settle", lambda *_: None)
     monkeypatch.setattr(fleet, "set_weight", lambda *_: None)

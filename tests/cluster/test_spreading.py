@@ -51,7 +51,9 @@ def ray_node(address: str, name: str = "", host: str = "") -> RayNode:
     ("machines", "nodes", "partitions"),
     [(0, None, 256), (0, 64, 512), (3, None, 1024), (256, None, 2048), (100, 1000, 8192)],
 )
-def test_default_partitions(machines: int, nodes: int | None, partitions: int) -> None:
+def test_default_number_of_partitions_grows_with_the_cluster(
+    machines: int, nodes: int | None, partitions: int
+) -> None:
     assert arguments(machines, nodes).config("c").settings.partitions == partitions
     assert arguments(machines, nodes, partitions=400).config("c").settings.partitions == 400
 
@@ -77,7 +79,7 @@ def test_each_node_has_a_coordinator_only_on_several_machines() -> None:
     assert len(default_pool(local, "cores")) == 4
 
 
-def test_notice_is_for_several_copies_on_one_machine() -> None:
+def test_user_is_told_if_all_replicas_share_one_machine() -> None:
     assert "all 3 copies share one machine" in one_machine_notice(3, [""] * 5)
     assert one_machine_notice(1, [""]) == one_machine_notice(2, ["m1", "m2"]) == ""
 
@@ -143,7 +145,7 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
     assert not (tmp_path / "n1").exists()
 
 
-def test_spread_is_fixed_at_creation(tmp_path: Path) -> None:
+def test_spread_option_is_fixed_at_creation(tmp_path: Path) -> None:
     spread = replace(arguments(3), spread=True)
     disk_names.inspect(tmp_path / "a", give_name="a")  # `start` may run on a storage machine
     preparing.create_or_read(tmp_path / "a", "c", spread)

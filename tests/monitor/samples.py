@@ -1,4 +1,4 @@
-"""Builders of synthetic monitoring readings for a cluster of three nodes and a coordinator."""
+"""Builders of synthetic monitoring samples for a cluster of three nodes and a coordinator."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def counts(puts: int = 0, seconds: float = 0.003, **more: Any) -> dict[str, Any]
 
 
 def sample(at: float, *nodes: NodeStatus, **given: Any) -> Sample:
-    """Return a reading at time `at` of coordinator c1 and the given nodes (default: n1 to n3)."""
+    """Return a sample at time `at` of coordinator c1 and the given nodes (default: n1 to n3)."""
     found = list(nodes) or [node("n1"), node("n2"), node("n3")]
     pool = given.pop("coordinators", [coordinator(uptime_s=at)])
     status = Status("shop", "ab" * 16, 3, 2, 2, 8, "written", found, pool, redis=redis_status(pool))

@@ -56,7 +56,7 @@ def test_queries_use_only_exported_metrics_and_labels() -> None:
     assert len(asked) > 20
 
 
-def test_three_alerts_page_and_each_names_runbook_section() -> None:
+def test_three_alerts_are_urgent_and_each_names_a_runbook_section() -> None:
     rules = _rules()
     assert [rule["labels"]["severity"] for rule in rules].count("page") == 3
     for rule in rules:

@@ -1,4 +1,4 @@
-"""Tests that readings of real servers finish in time, even while members hang or restart."""
+"""Tests that samples of real servers finish in time, even while members hang or restart."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def _collecting(folder: Path, nodes: int = 3) -> AsyncIterator[tuple[Loopb
 
 
 async def _until(collector: Collector, wanted: dict[str, str]) -> Sample:
-    """Take readings until the members are in the `wanted` states, and return the last one."""
+    """Take samples until the members are in the `wanted` states, and return the last one."""
     for _ in range(300):
         sample = await collector.poll(5.0)
         if wanted.items() <= {n: s.partition(" ")[0] for n, s in sample.states.items()}.items():
@@ -42,7 +42,7 @@ async def _until(collector: Collector, wanted: dict[str, str]) -> Sample:
     raise TimeoutError(f"expected the states {wanted}, got {sample.states}")
 
 
-def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> None:
+def test_sample_contains_all_members_and_partition_owners(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             client = await cluster.connect()
@@ -103,7 +103,7 @@ def test_node_with_closed_connection_is_reported_as_down(
     run(scenario())
 
 
-def test_reading_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
+def test_sample_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)

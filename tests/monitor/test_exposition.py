@@ -44,7 +44,7 @@ def test_silent_node_exposes_only_that_it_is_down() -> None:
 
 
 def _of_everything() -> str:
-    """Return the Prometheus text for a reading that has a value in every metric family."""
+    """Return the Prometheus text for a sample that has a value in every metric family."""
     full = node(
         "n1",
         version="1.0",

@@ -22,7 +22,7 @@ def _history(*samples: Sample) -> History:
     return history
 
 
-def test_rate_is_per_second_at_any_reading_interval() -> None:
+def test_rate_is_per_second_at_any_sample_interval() -> None:
     history = _history(
         sample(100.0, metrics={"c1": counts(1000)}),
         sample(101.0, metrics={"c1": counts(1010)}),
@@ -57,7 +57,7 @@ def test_rate_is_correct_after_counter_restart() -> None:
     [(3000, {"pid": 201}), (3000, {"uptime_s": 0.5}), (5, {})],
     ids=["another process", "with the same number", "only the counters tell"],
 )
-def test_a_restart_between_two_readings_is_noticed(puts: int, told: dict[str, Any]) -> None:
+def test_a_restart_between_two_samples_is_noticed(puts: int, told: dict[str, Any]) -> None:
     pool = [coordinator(**{"uptime_s": 101.0, **told})]
     history = _history(
         sample(100.0, metrics={"c1": counts(1000)}),
@@ -66,7 +66,7 @@ def test_a_restart_between_two_readings_is_noticed(puts: int, told: dict[str, An
     assert history.rate(PUTS) == [None, None]
 
 
-def test_missing_reading_is_not_counted_as_zero() -> None:
+def test_missing_sample_is_not_counted_as_zero() -> None:
     """A down member, or one whose release has no metrics, yields None instead of 0."""
     silent = [coordinator(state="silent", pid=0)]
     history = _history(
@@ -154,7 +154,7 @@ def test_replica_counts_are_recorded_when_they_change() -> None:
     assert list(history.copies_up) == [(1.0, {3: 8}), (3.0, {2: 8}), (4.0, {3: 8})]
 
 
-def test_old_readings_are_dropped_but_current_state_is_kept(
+def test_old_samples_are_dropped_but_current_state_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dynamo_ray.monitor.history.BLOCK_SAMPLES", 10)

@@ -261,7 +261,7 @@ def test_port_in_use_is_reported() -> None:
 
 
 def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that stops reading is disconnected, to free its socket and its response."""
+    """A client that stops sample is disconnected, to free its socket and its response."""
     monkeypatch.setattr(http_server, "WRITE_S", 0.05)
     answer = HttpReply(bytes(20_000_000))  # larger than the socket buffers
 

@@ -144,7 +144,7 @@ def test_unknown_path_returns_404_with_list_of_paths() -> None:
         assert answer.status == 404 and b"/metrics" in answer.body
 
 
-def test_watch_continues_after_failed_reading(caplog: pytest.LogCaptureFixture) -> None:
+def test_polling_continues_after_a_failed_poll(caplog: pytest.LogCaptureFixture) -> None:
     async def opens() -> tuple[Session, str]:
         raise ClusterNotFoundError("it is not there")
 

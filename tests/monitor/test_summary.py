@@ -37,7 +37,7 @@ def again(name: str, **overrides: Any) -> NodeStatus:
 
 
 def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> History:
-    """Return a history with one reading per second from time 1000, at `puts` puts per second."""
+    """Return a history with one sample per second from time 1000, at `puts` puts per second."""
     history = History()
     for second, these in enumerate(nodes):
         metrics = {"c1": counts(puts * second)}
@@ -265,7 +265,7 @@ def test_events_describe_node_kill_and_recovery() -> None:
     assert [round(at) for at, _ in events] == [2, 4, 5, 6]
 
 
-def test_process_replaced_between_readings_is_reported() -> None:
+def test_process_replaced_between_samples_is_reported() -> None:
     history = watched(UP, UP, [node("n1"), again("n2"), node("n3")])
     assert texts(history) == [(2, "n2's process ended, and another one took over at once")]
 
@@ -484,7 +484,7 @@ def test_pages_of_keys_count_as_reads() -> None:
     assert (now.reads, now.writes) == (10, 0)
 
 
-def test_story_says_what_following_did_and_holds_back():
+def test_summary_shows_automatic_node_changes_that_are_done_or_postponed():
     history, last = watched(UP, UP), sample(1002.0, *UP)
     done = [(5.0, "added node n2"), (1001.5, "added node n3")]
     following = FollowingStatus(300.0, "c1", done, ["n4 is not replaced"])

@@ -199,7 +199,7 @@ def test_missing_cluster_message_explains_reason(at_home: Path) -> None:
 
 IN_ANOTHER_PROCESS = """
 import sys
-from dynamo_ray.profiles.files import starting
+from dynamo_ray.profiles.locks import starting
 with starting("carts", "carts"):
     print("started", flush=True)
     sys.stdin.readline()
@@ -227,7 +227,7 @@ def test_concurrent_start_is_refused_or_waits() -> None:
 ONE_AT_A_TIME = """
 import sys
 from pathlib import Path
-from dynamo_ray.profiles.files import starting
+from dynamo_ray.profiles.locks import starting
 inside = Path(sys.argv[1])
 for _ in range(50):
     with starting("carts", "carts", wait=True):

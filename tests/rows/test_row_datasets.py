@@ -114,7 +114,7 @@ def test_columns_and_types_come_back(store: Store, codec: str | None) -> None:
     assert_same(store.read(codec=codec), EVERY)
 
 
-def test_the_stored_sample_is_read(store: Store) -> None:
+def test_rows_stored_by_an_earlier_release_are_read(store: Store) -> None:
     sample = json.loads(SAMPLE.read_text())
     store.put({key: value.encode() for key, value in sample["rows"].items()})
     store.client.exact.put(f"dynamo-ray:columns:{store.prefix}", sample["types"].encode())
@@ -122,7 +122,9 @@ def test_the_stored_sample_is_read(store: Store) -> None:
 
 
 @pytest.mark.parametrize("key", ["id", "day", "seen", "price", "uuid", "nested.n", "clock,id"])
-def test_keys_and_values_are_those_of_load(store: Store, tmp_path: Path, key: str) -> None:
+def test_write_dataset_stores_the_same_bytes_as_the_load_command(
+    store: Store, tmp_path: Path, key: str
+) -> None:
     table = EVERY if key == "id" else EVERY[:1]
     pq.write_table(table, tmp_path / "rows.parquet")
     store.write(table, key=key.split(","))
@@ -164,7 +166,9 @@ def test_nan_and_infinity_do_not_become_null(store: Store, kind: Any) -> None:
         (1, "1", "pickled"),
     ],
 )
-def test_blocks_may_differ(store: Store, one: Any, other: Any, kind: str) -> None:
+def test_blocks_of_a_dataset_may_have_different_schemas(
+    store: Store, one: Any, other: Any, kind: str
+) -> None:
     store.write({"id": [1], "x": [one]}, {"x": [other], "id": [2]}, {"id": [3], "y": [DAY]})
     found = store.read()
     assert found.to_pydict() == {"id": [1, 2, 3], "x": [one, other, None], "y": [None, None, DAY]}
@@ -181,7 +185,9 @@ def test_blocks_may_differ(store: Store, one: Any, other: Any, kind: str) -> Non
         [ArrowTensorArray.from_numpy(CUBE.reshape(1, n, -1)) for n in (3, 4)],
     ],
 )
-def test_types_that_json_would_confuse_need_objects(store: Store, one: Any, other: Any) -> None:
+def test_column_types_that_json_cannot_tell_apart_need_the_objects_codec(
+    store: Store, one: Any, other: Any
+) -> None:
     blocks = pa.table({"id": [1], "x": one}), pa.table({"id": [2], "x": other})
     with pytest.raises(BatchError, match=r"1 of 2 keys failed.*the column 'x' has type"):
         store.write(*blocks)
@@ -203,7 +209,9 @@ def test_types_that_json_would_confuse_need_objects(store: Store, one: Any, othe
         ("tensor", [1.0]),
     ],
 )
-def test_a_value_is_never_changed_to_fit(store: Store, column: str, value: Any) -> None:
+def test_value_is_never_altered_to_fit_its_column_type(
+    store: Store, column: str, value: Any
+) -> None:
     store.write(EVERY)
     store.put({"4": json.dumps({column: value}).encode()})
     with pytest.raises(WrongTypeError, match=f":4' has .* in the column '{column}'"):
@@ -282,7 +290,7 @@ class OrderDict(TypedDict):
 
 
 @pytest.mark.parametrize("kind", [Order, OrderModel, OrderDict])
-def test_rows_are_objects_of_a_type(store: Store, kind: Any) -> None:
+def test_rows_can_be_stored_as_instances_of_a_class(store: Store, kind: Any) -> None:
     table = pa.table({"id": [1], "day": [DAY], "lines": [[{"price": Decimal("1.50")}]]})
     order = kind(day=DAY, lines=[Line(Decimal("1.50"))])
     store.write(table, codec=kind)
@@ -305,6 +313,6 @@ def test_a_resolver_gets_rows(store: Store) -> None:
     assert found.to_pylist() == [{"id": 1, "x": 7}]
 
 
-def test_one_column_is_stored_under_keys_of_any_type(store: Store) -> None:
+def test_value_column_can_be_stored_under_a_key_column_of_any_type(store: Store) -> None:
     store.write({"day": [DAY], "x": [0.5]}, key=None, columns=("day", "x"), codec="json")
     assert store.stored() == {"2026-03-04": b"0.5"}

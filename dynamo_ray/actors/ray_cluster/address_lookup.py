@@ -79,7 +79,7 @@ def as_values(place: ClusterInfo) -> dict[str, Any]:
 
 
 def locate(cluster: str) -> ClusterInfo:
-    """Return the charter, view and secrets of a cluster, after joining its Ray cluster if needed.
+    """Return the config, view and secrets of a cluster, after joining its Ray cluster if needed.
 
     Raises ClusterNotFoundError, whose message suggests similar cluster names if there are any.
     """

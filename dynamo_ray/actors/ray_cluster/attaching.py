@@ -45,6 +45,11 @@ def ray_address() -> str:
     return reachable(str(ray.get_runtime_context().gcs_address))
 
 
+def own_ray() -> dict[str, str]:
+    """Describe the local Ray cluster that this process has started, for a profile."""
+    return {"temp_dir": ray_internals.temp_dir(), "address": ray_address()}
+
+
 def detach_ray() -> None:
     """Disconnect from Ray. If this process started the Ray cluster, that shuts it down."""
     ray.shutdown()

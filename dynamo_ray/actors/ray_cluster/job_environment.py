@@ -17,6 +17,7 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import placement
+from dynamo_ray.actors.actor_stub import MEMBERS
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.ray_compat.ray_internals import create_without
 
@@ -41,7 +42,7 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:
             try:
-                importlib.import_module("dynamo_ray.actors.members")
+                importlib.import_module(MEMBERS)
             except ImportError:
                 return set()
             version = importlib.import_module("dynamo_ray.core.release").VERSION

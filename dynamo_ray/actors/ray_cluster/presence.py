@@ -43,7 +43,7 @@ class Presence:
     def look(
         self, info: ClusterInfo, members: Sequence[Member], is_in_doubt: Callable[[str], bool]
     ) -> tuple[dict[str, Machine], set[str], set[str]]:
-        """Return the fields `machines`, `draining` and `without_disk` of an Observation."""
+        """Return the reachable machines, those that Ray drains, and those whose disk is missing."""
         alive = _alive()
         draining = {*draining_nodes()}
         expected = _expected_disks(info, members, alive) if info.spread_dir else {}

@@ -167,14 +167,14 @@ def output_of(program: str, folder: Path, *arguments: str, **variables: str) -> 
         ("start('a')", {"RAY_ADDRESS": " local"}),
     ],
 )
-def test_address_local_starts_ray_offline(
+def test_ray_address_local_starts_a_ray_that_contacts_no_other_machine(
     call: str, variables: dict[str, str], tmp_path: Path
 ) -> None:
     program = f"{STAND_IN}import dynamo_ray; dynamo_ray.{call}"
     assert output_of(program, tmp_path, **variables) == "local _skip\n"
 
 
-def test_dataset_starts_the_ray_of_the_address_local(tmp_path: Path) -> None:
+def test_read_dataset_starts_ray_if_the_ray_address_is_local(tmp_path: Path) -> None:
     pytest.importorskip("ray.data")
     program = (
         f"{STAND_IN}from dynamo_ray.actors.datasets import dataset_of\n"
@@ -210,7 +210,7 @@ def test_local_cluster_is_found_although_the_ray_address_is_local(
     ("arguments", "error"),
     [("nodes=2, n=3", "SettingsError"), ("host='192.0.2.1'", "members cannot listen at")],
 )
-def test_arguments_are_checked_before_the_ray_of_the_address_local_starts(
+def test_arguments_are_checked_before_a_local_ray_starts(
     arguments: str, error: str, tmp_path: Path
 ) -> None:
     program = f"{STAND_IN}import dynamo_ray; dynamo_ray.start('a', {arguments})"
@@ -219,14 +219,16 @@ def test_arguments_are_checked_before_the_ray_of_the_address_local_starts(
 
 def test_address_local_is_refused_for_a_cluster_that_runs_in_another_ray(tmp_path: Path) -> None:
     program = (
-        f"{STAND_IN}from dynamo_ray.cluster import directory, lifecycle\n"
-        "directory.is_running = lambda _: True; lifecycle.start('a', exist_ok=True)"
+        f"{STAND_IN}from dynamo_ray.cluster import lifecycle, preparing\n"
+        "preparing.is_running = lambda _: True; lifecycle.start('a', exist_ok=True)"
     )
     output = output_of(program, tmp_path, RAY_ADDRESS="local")
     assert "ClusterExistsError" in output.splitlines()[-1]
 
 
-def test_command_launches_a_lasting_ray_for_the_address_local(tmp_path: Path) -> None:
+def test_start_command_with_ray_address_local_launches_ray_in_the_background(
+    tmp_path: Path,
+) -> None:
     program = (
         f"{STAND_IN}from dynamo_ray.cluster import running\n"
         "running.launch = lambda: (os.write(1, b'launched'), os._exit(0))\n"
@@ -235,7 +237,7 @@ def test_command_launches_a_lasting_ray_for_the_address_local(tmp_path: Path) ->
     assert output_of(program, tmp_path, "start", "a", "--ray-address", "local").endswith("launched")
 
 
-def test_address_local_matches_only_a_ray_that_the_command_launched() -> None:
+def test_ray_address_local_is_refused_for_a_cluster_on_an_existing_ray() -> None:
     site = SimpleNamespace(data_dir=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
     _check_same_place(replace(profile, ray={"started_here": True}), site)
@@ -243,7 +245,7 @@ def test_address_local_matches_only_a_ray_that_the_command_launched() -> None:
         _check_same_place(profile, site)
 
 
-def test_program_owns_the_ray_of_the_address_local(tmp_path: Path) -> None:
+def test_program_with_ray_address_local_owns_the_ray_that_it_starts(tmp_path: Path) -> None:
     program = (
         f"{STAND_IN}ray.init = lambda **_: None\n"
         "import atexit; atexit.register = lambda *_: None\n"

@@ -34,6 +34,7 @@ class Settable:
 def handle(monkeypatch: pytest.MonkeyPatch) -> Settable:
     one = Settable()
     monkeypatch.setattr(attach, "attached_to", lambda name, profile: one)
+    monkeypatch.setattr("cli.cluster.start.attached_to", attach.attached_to)
     return one
 
 

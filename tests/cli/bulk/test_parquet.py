@@ -147,7 +147,9 @@ def test_hive_times_are_in_the_zone_of_their_writer(tmp_path: Path) -> None:
         ("binary", [b"text"], ["dGV4dA=="]),
     ],
 )
-def test_types_in_the_schema_of_spark(tmp_path: Path, kind: Any, cells: Any, expected: Any) -> None:
+def test_types_that_only_spark_metadata_declares_are_loaded(
+    tmp_path: Path, kind: Any, cells: Any, expected: Any
+) -> None:
     schema = json.dumps({"fields": [{"name": "v", "type": kind}]})
     file = write(tmp_path, cells, {f"{SPARK}sql.parquet.row.metadata": schema})
     assert cells_of(file) == expected and ("base64" in loaded(file).notes) == (kind == "binary")
@@ -167,7 +169,7 @@ def test_range_index_of_pandas_is_a_column(tmp_path: Path) -> None:
     assert "cannot be read" in loaded(write(tmp_path, [0], {"pandas": "[1]"})).notes
 
 
-def test_types_that_only_the_metadata_of_pandas_tells(tmp_path: Path) -> None:
+def test_types_that_only_pandas_metadata_declares_are_loaded(tmp_path: Path) -> None:
     def described(**column: Any) -> dict[str, str]:
         return {"pandas": json.dumps({"columns": [{"name": "v", **column}]})}
 
@@ -180,7 +182,7 @@ def test_types_that_only_the_metadata_of_pandas_tells(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_registered", [False, True])
-def test_periods_and_intervals_of_pandas(tmp_path: Path, is_registered: bool) -> None:
+def test_periods_and_intervals_of_pandas_are_loaded(tmp_path: Path, is_registered: bool) -> None:
     """The result is the same whether or not pandas has registered its types with pyarrow."""
     if is_registered:
         pytest.importorskip("pandas.core.arrays.arrow.extension_types")
@@ -208,7 +210,7 @@ def test_periods_are_written_as_pandas_prints_them(frequency: str) -> None:
             assert period_text(period.ordinal, frequency) == str(period)
 
 
-def test_types_that_only_the_stored_arrow_schema_tells(tmp_path: Path) -> None:
+def test_types_that_only_the_stored_arrow_schema_declares_are_loaded(tmp_path: Path) -> None:
     spans = pa.array([61], pa.duration("s")).dictionary_encode()
     assert cells_of(write(tmp_path, spans)) == ["0:01:01"]
     times = pa.array([0], pa.timestamp("us", "+09"))
@@ -218,17 +220,17 @@ def test_types_that_only_the_stored_arrow_schema_tells(tmp_path: Path) -> None:
     assert "holds tensors" in loaded(write(tmp_path, tensors)).notes
 
 
-def test_objects_and_missing_times_of_fastparquet(tmp_path: Path) -> None:
+def test_objects_and_missing_times_of_fastparquet_are_loaded(tmp_path: Path) -> None:
     row = {"key": "a", "o": {"n": [1]}, "span": None, "at": None, "c": "2 days, 0:00:00"}
     assert sample(tmp_path, FASTPARQUET).rows == {"a": row}
 
 
-def test_128_bit_integers_of_polars(tmp_path: Path) -> None:
+def test_128_bit_integers_of_polars_are_loaded(tmp_path: Path) -> None:
     row = {"key": -(2**100), "u": [2**127 + 1], "d": "0:00:05"}
     assert sample(tmp_path, POLARS).rows == {str(-(2**100)): row}
 
 
-def test_types_of_duckdb(tmp_path: Path) -> None:
+def test_types_of_duckdb_are_loaded(tmp_path: Path) -> None:
     """UUID, INTERVAL[], JSON, TIMESTAMP_NS, TIME, TIMETZ, HUGEINT and VARIANT."""
     found, key = sample(tmp_path, DUCKDB), "00000000-0000-0000-0000-000000000001"
     assert (

@@ -167,7 +167,9 @@ def test_unreadable_parts_are_refused_and_the_others_are_read(tmp_path: Path) ->
         ({"_spark_metadata/0": b"v1", "0.csv": b"key\na\n"}, "batches that failed"),
     ],
 )
-def test_what_may_be_misread_is_noted(tmp_path: Path, files: dict[str, bytes], note: str) -> None:
+def test_ambiguous_files_in_a_table_folder_get_a_note(
+    tmp_path: Path, files: dict[str, bytes], note: str
+) -> None:
     assert note in loaded(written(tmp_path, files)).notes
 
 
@@ -192,7 +194,9 @@ def test_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: str
         ("metadata/v1.metadata.json", "data/country=de"),
     ],
 )
-def test_folder_within_such_a_table_is_refused(tmp_path: Path, log: str, folder: str) -> None:
+def test_subfolder_of_a_table_with_a_transaction_log_is_refused(
+    tmp_path: Path, log: str, folder: str
+) -> None:
     rows = {"metadata/a.metadata.json": b"", f"{folder}/0.parquet": parquet(key=["deleted"])}
     assert "deleted" in loaded(written(tmp_path, rows) / folder).values
     with pytest.raises(CommandError, match="export its current rows"):

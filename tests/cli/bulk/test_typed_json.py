@@ -45,7 +45,7 @@ def test_dynamodb_items_become_plain(tmp_path: Path, export: Any, indent: int | 
     assert from_text(tmp_path, text, "pk", "b").values == {"user#1": b"\xff"}
 
 
-def test_scan_is_read_item_by_item_and_missing_items_are_reported(tmp_path: Path) -> None:
+def test_dynamodb_scan_is_read_item_by_item_and_truncation_is_reported(tmp_path: Path) -> None:
     items = [{"pk": {"N": str(i)}, "v": {"S": "x" * 100_000}} for i in range(80)]
     first = json.dumps({"Items": items, "Count": 80, "LastEvaluatedKey": {"pk": {"N": "79"}}})
     found = from_text(tmp_path, first, "pk")
@@ -59,13 +59,15 @@ def test_scan_is_read_item_by_item_and_missing_items_are_reported(tmp_path: Path
 
 @pytest.mark.parametrize("indent", [None, 1])
 @pytest.mark.parametrize("items", [[], [{"stock": {"S": 3, "M": 1}}]])
-def test_row_that_begins_like_a_scan_is_kept(tmp_path: Path, items: Any, indent: Any) -> None:
+def test_row_that_only_resembles_a_dynamodb_scan_is_stored_unchanged(
+    tmp_path: Path, items: Any, indent: Any
+) -> None:
     rows = {key: {"Items": items, "Count": len(items), "id": key} for key in "ab"}
     text = "\n".join(json.dumps(row, indent=indent) for row in rows.values())
     assert from_text(tmp_path, text, "id").rows == rows
 
 
-def test_removed_wrappers_are_noted_for_a_single_field_too(tmp_path: Path) -> None:
+def test_removal_of_json_type_wrappers_is_noted_for_a_single_field_too(tmp_path: Path) -> None:
     written(
         tmp_path, {"a.json": b'{"_id": {"$numberInt": "1"}, "doc": {"n": {"$numberLong": "5"}}}'}
     )
@@ -84,7 +86,9 @@ def test_documents_with_a_plain_key_are_stored_as_written(tmp_path: Path, key: s
 
 
 @pytest.mark.parametrize(("key", "other"), [("a.b", {"a": {"b": 2}}), ("a,b", {"a": 1, "b": 2})])
-def test_key_has_one_meaning_in_all_rows(tmp_path: Path, key: str, other: Any) -> None:
+def test_key_option_selects_the_same_field_in_all_rows(
+    tmp_path: Path, key: str, other: Any
+) -> None:
     for rows in ([{key: 1}, other], [other, {key: 1}], [other, other | {key: 1}]):
         found = from_text(tmp_path, "\n".join(map(json.dumps, rows)), key)
         assert [*map(json.loads, found.values.values())] == rows[:1]
@@ -154,7 +158,7 @@ def test_key_is_found_and_row_is_stored_as_written(
     assert from_text(tmp_path, row, key).rows == {stored: row}
 
 
-def test_path_may_lead_through_item_or_into_a_compound_id(tmp_path: Path) -> None:
+def test_key_path_may_enter_a_dynamodb_item_or_a_mongodb_id(tmp_path: Path) -> None:
     assert from_text(tmp_path, {"Item": ITEM}, "Item.pk", "Item").rows == {"user#1": PLAIN}
     document = {"_id": {"user": {"$oid": OID}, "n": {"$numberInt": "2"}}}
     assert list(from_text(tmp_path, document, "_id.user,_id.n").rows) == [f"{OID}:2"]

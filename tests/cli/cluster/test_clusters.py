@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import fcntl
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from cli.cluster import list_clusters
+from dynamo_ray.cluster import connecting
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
@@ -32,7 +35,15 @@ def test_running_silent_and_stopped_clusters_are_listed(
     create_or_read(at_home / "data" / "lost", "lost", SAID)
     save_profile(Profile("lost", "", ["127.0.0.1:1"], carts.cluster.token))
     save_profile(Profile("far", "", ["127.0.0.1:1"], carts.cluster.token))
+    # Only the cluster that answers needs time for a busy machine.
     monkeypatch.setattr(list_clusters, "ANSWER_S", 5)
+    session = connecting._session
+
+    def impatient(arguments: Any, location: connecting.Location, *more: Any) -> Any:
+        is_closed = location.addresses == ["127.0.0.1:1"]
+        return session(arguments, replace(location, patience_s=0.1 if is_closed else 5), *more)
+
+    monkeypatch.setattr(connecting, "_session", impatient)
     done = dr("clusters")
     assert done.code == 0
     assert [line.split() for line in done.out.decode().splitlines()] == [

@@ -108,12 +108,12 @@ class FakeRay:
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     ray = FakeRay()
-    monkeypatch.setattr(local_ray, "launch", ray.launch)
-    monkeypatch.setattr(local_ray, "use", lambda ray_info: None)
+    monkeypatch.setattr(running, "launch", ray.launch)
+    monkeypatch.setattr(running, "use", lambda ray_info: None)
     monkeypatch.setattr(launch, "machines", lambda ray_address: ray.machines)
-    monkeypatch.setattr(local_ray, "leave", lambda ray_info: None)
+    monkeypatch.setattr(running, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)
-    monkeypatch.setattr(local_ray, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))
+    monkeypatch.setattr(running, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))
     monkeypatch.setattr(dynamo_ray, "start", ray.start)
     monkeypatch.setattr(dynamo_ray, "attach", ray.attach)
     return ray
@@ -304,7 +304,7 @@ def test_invalid_start_option_exits_2_and_starts_nothing(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch, given: list[str]
 ) -> None:
     """Options are validated before Ray is launched, which takes seconds."""
-    monkeypatch.setattr(local_ray, "launch", lambda: pytest.fail("Ray was started"))
+    monkeypatch.setattr(running, "launch", lambda: pytest.fail("Ray was started"))
     assert dr("start", *given).code == 2
     assert dr("start", *given, "--dry-run").code == 2
     assert fake.started == []
@@ -641,7 +641,7 @@ def test_start_prints_elapsed_time(
         time.sleep(0.5)
         return fake.launch()
 
-    monkeypatch.setattr(local_ray, "launch", slow)
+    monkeypatch.setattr(running, "launch", slow)
     monkeypatch.setattr(render, "TICK_S", 0.02)
     monkeypatch.setattr(render, "LINE_EVERY_S", 0.1)
     assert "starting Ray: for 0 s\n" in dr("start", "carts").err

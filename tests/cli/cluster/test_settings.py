@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from cli.cluster import settings
 from cli.cluster.setting_values import defaults, parse_settings
 from dynamo_ray.core.settings import Settings, settings_from
 from tests.system.upgrade.test_reconfiguring import ALL, Configured, interrupt
@@ -15,11 +14,12 @@ from tests.system.upgrade.test_reconfiguring import ALL, Configured, interrupt
 @pytest.fixture
 def fake(tmp_path, monkeypatch):
     cluster = Configured(tmp_path / "data", monkeypatch)
-    monkeypatch.setattr(settings, "attached", lambda _: cluster.place.config)
+    for command in ("settings", "restart"):
+        monkeypatch.setattr(f"cli.cluster.{command}.attached", lambda _: cluster.place.config)
     return cluster
 
 
-def test_every_setting_can_be_typed():
+def test_every_setting_can_be_given_on_the_command_line():
     texts = [f"{name}={value}" for name, value in defaults().items()]
     assert settings_from(parse_settings(texts)) == Settings()
 
@@ -48,6 +48,6 @@ def test_change_shows_its_plan_and_asks(dr, fake):
         ("start x --set key_bytes=1MB", "65535"),
     ],
 )
-def test_mistakes_are_explained(dr, fake, command, told):
+def test_invalid_settings_and_member_names_are_explained(dr, fake, command, told):
     done = dr(*command.split(), "--dry-run")
     assert done.code == 2 and told in done.err

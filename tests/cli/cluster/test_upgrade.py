@@ -63,7 +63,9 @@ def test_upgrade_shows_plan_and_progress(dr: Command, fake: FakeCluster) -> None
     assert done.err.endswith("all members of carts run 0.9\n")
 
 
-def test_upgrade_shows_levels_where_the_numbers_are_equal(dr: Command, fake: FakeCluster) -> None:
+def test_upgrade_shows_feature_levels_if_the_versions_are_equal(
+    dr: Command, fake: FakeCluster
+) -> None:
     members = tuple(
         replace(FOUND[0], runs="0.9", level=level, installed_level=8) for level in (7, 8)
     )

@@ -65,6 +65,14 @@ def test_top_marks_an_estimated_number_of_keys() -> None:
     assert " ~7,000" in shown and " 8,000" in shown
 
 
+def test_top_shows_a_node_without_weight_as_status_does() -> None:
+    history = History()
+    nodes = node("n1"), node("n2", weight=0, owned=0), node("n3", weight=0, owned=5)
+    history.add(sample(1000.0, *nodes))
+    states = [line.split()[1] for line in lines_of(history, 120, 40) if line[:2] in history.runs]
+    assert states[:3] == ["up", "drained", "draining"]
+
+
 def test_top_in_tiny_terminal_keeps_summary_sentence() -> None:
     shown = lines_of(history_of(30), 40, 6)
     assert len(shown) <= 6 and max(map(len, shown)) <= 40

@@ -31,7 +31,7 @@ def get(address: str) -> str:
 
 
 def scenario(link: str) -> dict[str, Any]:
-    """Fetch the page's story.json, waiting until it has a first reading of the cluster."""
+    """Fetch the page's story.json, waiting until it has a first sample of the cluster."""
     deadline = time.monotonic() + 100
     while not (data := json.loads(get(f"{link}story.json")))["at"]:
         assert time.monotonic() < deadline, data
@@ -101,7 +101,7 @@ def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
     assert "page" not in {thread.name for thread in threading.enumerate()}
 
 
-def test_broadcast_without_page_has_no_link() -> None:
+def test_demo_without_a_page_has_no_link() -> None:
     with demo_page("carts", wanted=False) as page:
         page.note("unheard")
         page.end("unheard")

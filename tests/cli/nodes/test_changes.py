@@ -71,7 +71,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     ) -> NodeSite:
         return NodeSite(new_member(node or "n6", zone, weight), f"/nowhere/{node}")
 
-    monkeypatch.setattr(changes, "attached", lambda target: cluster)
+    for commands in ("node", "ring"):
+        monkeypatch.setattr(f"cli.nodes.{commands}.attached", lambda target: cluster)
     monkeypatch.setattr(changing, "site_for", site_for)
     monkeypatch.setattr(changing, "join", cluster.join)
     monkeypatch.setattr(changing, "replace", cluster.replace)
@@ -297,7 +298,7 @@ def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.Monkey
     lines: list[str] = []
     monkeypatch.setattr(changes.render, "LINE_EVERY_S", 0)
     monkeypatch.setattr(changes.render, "log", lines.append)
-    bar = changes._Bar("moving", 1.0)
+    bar = changes.TransferBar("moving", 1.0)
     for left in (0, 768, 192):
         bar.moved(left, 0)
     assert [line.split()[1] for line in lines] == ["0%", "75%"]

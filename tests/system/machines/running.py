@@ -92,7 +92,7 @@ def p99s(took: list[list[float]], since: float = 0.0, until: float = math.inf) -
 
 
 class Watched:
-    """The members' reports about each other. `seen` is filled when the watch ends."""
+    """The members' reports about each other. `seen` is filled when the block ends."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[float, str, Said]] = []
@@ -159,8 +159,9 @@ def no_hints(last: dict[str, Said]) -> bool:
 
 
 def start_program(carts: Machines, words: str, host: str) -> subprocess.Popen[str]:
-    """Start `python -m tests.cluster.WORDS` on `host`."""
-    command = carts.hosts[host].command(f"cd {ROOT} && exec python -m tests.cluster.{words}")
+    """Start `python -m tests.system.machines.WORDS` on `host`."""
+    line = f"cd {ROOT} && exec python -m tests.system.machines.{words}"
+    command = carts.hosts[host].command(line)
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
 

@@ -95,7 +95,7 @@ def test_loss_rate_matches_setting() -> None:
     assert 450 < 5000 - out(one, 1e9) < 550
 
 
-def test_narrow_lane_queues_frames_and_drops_excess() -> None:
+def test_slow_link_queues_frames_and_drops_the_excess() -> None:
     one, frame = lane(bytes_a_s=100_000, delay_s=0.01), bytes(1000)
     kept = sum(one.put(frame, 0.0) for _ in range(200))
     assert kept == QUEUED_BYTES // 1000 + 1
@@ -104,7 +104,7 @@ def test_narrow_lane_queues_frames_and_drops_excess() -> None:
     assert one.put(frame, 10.0) and one.due_at == pytest.approx(10.02)
 
 
-def test_lane_holds_limited_number_of_frames() -> None:
+def test_link_queues_a_limited_number_of_frames() -> None:
     one = lane(delay_s=1.0)
     assert sum(one.put(b"a", 0.0) for _ in range(MOST_FRAMES + 5)) == MOST_FRAMES
 

@@ -19,7 +19,7 @@ def watched(*seen: tuple[float, str, dict[str, Any]]) -> Watched:
     return watch
 
 
-def test_watch_finds_first_time_of_condition() -> None:
+def test_recorded_reports_give_the_first_time_that_a_condition_held() -> None:
     watch = watched(
         (1.0, "n1", report()),
         (2.0, "c1", report("n2")),

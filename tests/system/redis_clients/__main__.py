@@ -1,4 +1,4 @@
-"""Run the tests of Redis clients against a real cluster: python -m tests.redis_clients [SUITE …]
+"""Tests Redis clients against a real cluster: python -m tests.system.redis_clients [SUITE …]
 
 `make redis-test` runs all suites of suites.toml. The exit code is 1 if any result is unexpected.
 """
@@ -61,7 +61,7 @@ def run(suite: Suite, server: Server) -> bool:
 
 def _choose(known: list[Suite]) -> list[Suite]:
     names = [suite.name for suite in known]
-    parser = argparse.ArgumentParser(prog="python -m tests.redis_clients")
+    parser = argparse.ArgumentParser(prog="python -m tests.system.redis_clients")
     parser.add_argument("suites", nargs="*", help=f"default: {' '.join(names)}")
     wanted = parser.parse_args().suites or names
     if unknown := set(wanted) - set(names):

@@ -87,6 +87,7 @@ def release(place: Path, **more: str) -> dict[str, str]:
         home.mkdir()
         (home / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
     known = {name: text for name, text in os.environ.items() if name != "RAY_ADDRESS"}
+    known.pop("PYTHONDONTWRITEBYTECODE", None)  # or each process would compile the whole release
     return {**known, "HOME": str(home), "PYTHONPATH": str(place), **more}
 
 

@@ -183,10 +183,10 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
     run(scenario())
 
 
-def test_slot_is_not_transferred_before_the_receiver_can_vote(
+def test_replica_is_not_transferred_before_its_target_supports_exact_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A slot waits until its receiver can vote. Otherwise exact keys could be refused forever."""
+    """A slot waits until its target can vote. Otherwise exact keys could be refused forever."""
     asked: Counter[int] = Counter()
     answer = Node._on_exact
 

@@ -25,7 +25,7 @@ def start(folder, **settings):
 
 
 class Configured(FakeCluster):
-    """A fake cluster whose members keep the charter with which they were created."""
+    """A fake cluster whose members keep the config with which they were created."""
 
     def __init__(self, folder, monkeypatch):
         super().__init__("c1", "c2")
@@ -71,7 +71,7 @@ def test_interrupted_change_is_shown_and_resumed(fake):
     assert not change(r=3).members
 
 
-def test_another_change_includes_the_interrupted_one(fake):
+def test_next_settings_change_completes_an_interrupted_one(fake):
     interrupt(fake, r=3)
     assert change(times={"timeout_s": 30}).rounds == 2 and fake.done == 2 * ALL
     (config,) = {*fake.configs.values()}

@@ -163,7 +163,9 @@ def test_upgrade_of_all_members_restarts_up_to_date_ones_too(fake: FakeCluster) 
     assert fake.done == ["n1", "n2", "n3", "c1", "c2"] == list(upgrade.turns)
 
 
-def test_members_with_the_same_number_but_another_level_are_restarted(fake: FakeCluster) -> None:
+def test_members_with_the_same_version_but_another_feature_level_are_restarted(
+    fake: FakeCluster,
+) -> None:
     levels = {"n2": LATEST - 1, "c1": LATEST + 1}
     for name, one in fake.found.items():
         fake.found[name] = replace(one, runs=VERSION, level=levels.get(name, LATEST))
@@ -171,14 +173,16 @@ def test_members_with_the_same_number_but_another_level_are_restarted(fake: Fake
     assert fake.done == ["n2", "c1"] == list(upgrade.turns)
 
 
-def test_installed_build_with_another_level_is_refused(fake: FakeCluster) -> None:
+def test_installed_build_with_another_feature_level_is_refused(fake: FakeCluster) -> None:
     fake.found["n2"] = replace(fake.found["n2"], installed_level=5)
     with pytest.raises(BadRequestError, match=rf"found {VERSION} \(level 5\) instead of level \d"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == []
 
 
-def test_upgrade_stops_at_a_member_that_comes_back_with_another_level(fake: FakeCluster) -> None:
+def test_upgrade_stops_at_a_member_that_returns_with_another_feature_level(
+    fake: FakeCluster,
+) -> None:
     fake.found["n1"] = replace(fake.found["n1"], installed_level=5)  # installed after the check
     with pytest.raises(TimeoutError, match="n1 did not come back"):
         upgrading.execute("carts", 0.05)
@@ -351,7 +355,7 @@ def test_upgrade_to_secret_is_refused_while_redis_port_is_on(
     assert upgrading.plan("carts", encrypt="secret").turns
 
 
-def test_member_unreachable_since_its_encryption_can_be_reverted(
+def test_encryption_can_be_reverted_on_a_member_that_it_made_unreachable(
     fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The unreachable member itself may be restarted, but no other until it is reachable again."""

@@ -68,7 +68,7 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
 @pytest.mark.parametrize(
     ("installed", "level"), [("0.6.0, level 5", 5), ("0.6.0, level 8", 8)], indirect=["installed"]
 )
-def test_both_builds_of_one_number_are_told_apart_and_upgraded(
+def test_builds_with_the_same_version_number_are_told_apart_and_upgraded(
     installed: Installed, level: int
 ) -> None:
     with ExitStack() as stack:
