@@ -106,7 +106,7 @@ def test_every_environment_variable_is_documented() -> None:
 
 
 def test_guards_table_matches_tests(rewrite: bool) -> None:
-    """docs/operating/faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
+    """faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
     cells = [
         [guard.rule, guard.name, as_words(guard.tape.__name__), " ".join(guard.caught_by)]
         for guard in GUARDS
@@ -124,7 +124,7 @@ def test_guards_table_matches_tests(rewrite: bool) -> None:
 
 
 def test_drills_table_matches_existing_drills() -> None:
-    """docs/operating/faults.md has one row for each chaos drill, and no row reports a lost write."""
+    """faults.md has one row for each chaos drill, and no row reports a lost write."""
     chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
     table = list(rows(between(PAGES["docs/operating/faults.md"], "chaos")))

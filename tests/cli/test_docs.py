@@ -1,4 +1,4 @@
-"""Checks that every command has help, and that docs/reference/cli.md lists all options and exit codes."""
+"""Checks that every command has help, and that the manual lists all options and exit codes."""
 
 from __future__ import annotations
 

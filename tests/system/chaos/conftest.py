@@ -1,4 +1,4 @@
-"""Fixtures of the chaos drills. Their results are printed as the table for docs/operating/faults.md."""
+"""Fixtures of the chaos drills. They are listed in docs/operating/faults.md."""
 
 from __future__ import annotations
 

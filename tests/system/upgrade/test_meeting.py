@@ -1,4 +1,4 @@
-"""Tests that clients and members of different releases work together, as docs/operating/upgrading.md says."""
+"""Tests that clients and members of different releases work together, as the manual says."""
 
 from __future__ import annotations
 
