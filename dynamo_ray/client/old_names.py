@@ -11,10 +11,13 @@ Class = TypeVar("Class", bound=type[Any])
 def with_old_names(*names: str) -> Callable[[Class], Class]:
     """Return a class decorator that makes each `name` an alias of `_name`, hidden from `dir`."""
 
+    def _listed(self: object) -> set[str]:
+        return set(object.__dir__(self)).difference(names)
+
     def add_aliases(cls: Any) -> Any:
         for name in names:
             setattr(cls, name, getattr(cls, f"_{name}"))
-        cls.__dir__ = lambda self: set(object.__dir__(self)).difference(names)
+        cls.__dir__ = _listed
         return cls
 
     return add_aliases

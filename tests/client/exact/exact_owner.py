@@ -37,9 +37,9 @@ class Registers:
             if after.since != before.since:
                 self._began[key] = runtime.monotonic()
             self._held[key] = after
-            if answer.end is None:
+            if answer.outcome is None:
                 failures.append(Failure(row, Code.EXPIRED, 0, 0, "forgotten"))
-            end = int(answer.end or 0), answer.version, answer.value, self._left_ms(key)
+            end = int(answer.outcome or 0), answer.version, answer.value, self._left_ms(key)
             rows.append((*end, TIME.unpack_from(after.forgotten)[0]))
         ends, versions, values, left_ms, clocks = zip(*rows, strict=True)
         return ExactDone(ends, versions, values, left_ms, max(clocks), tuple(failures))
