@@ -252,15 +252,15 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         try:
             try:
                 with budget.step() as left_s:
-                    ended = await self._write(write, left_s, is_repeated=True)
+                    result = await self._write(write, left_s, is_repeated=True)
             except BadRequestError:
                 if not keeps_expiry:
                     raise
                 # Older releases accept only a TTL, and cannot keep the current expiry.
                 write = write._replace(ttl_ms=ttl_ms_of(found.left_s))
                 with budget.step() as left_s:
-                    ended = await self._write(write, left_s, is_repeated=True)
-            return ExactWritten(0) if value is None else written_of(ended)
+                    result = await self._write(write, left_s, is_repeated=True)
+            return ExactWritten(0) if value is None else written_of(result)
         except ConditionFailedError:
             if tries >= UPDATE_TRIES or budget.is_exhausted:
                 raise
@@ -559,12 +559,12 @@ class ExactKeys(ExactAddOns, Generic[V]):
         return self._range(ExactKeys.scan, prefix, values, terms)
 
 
-def written_of(ended: ExactResult) -> ExactWritten:
-    return ExactWritten(ended.version)
+def written_of(result: ExactResult) -> ExactWritten:
+    return ExactWritten(result.version)
 
 
-def sum_of(ended: ExactResult) -> int:
-    return int(ended.value or b"0")
+def sum_of(result: ExactResult) -> int:
+    return int(result.value or b"0")
 
 
 _RESULTS: Mapping[Kind, Callable[[ExactResult], Any]] = {

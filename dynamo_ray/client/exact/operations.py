@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
 from dynamo_ray.client.arguments import size_of
@@ -35,6 +36,9 @@ class ExactResult(NamedTuple):
     left_ms: int
 
 
+_new_result = partial(tuple.__new__, ExactResult)  # skips the constructor's Python code
+
+
 class ForgottenError(OperationTimeoutError):
     """The owners rejected a write's operation id as too old. The client retries with a new id."""
 
@@ -48,7 +52,7 @@ class ExactGets(GetOperations):
 
     def results(self, reply: ExactDone) -> list[Any]:
         self.measure(reply.values, len(reply.outcomes) - len(reply.failures))
-        return _ended(reply)
+        return _results_of(reply)
 
     def weight(self, columns: Columns) -> int:
         return super().weight(columns) + (self.key_weight - KEY_WEIGHT) * len(columns[0])
@@ -104,7 +108,7 @@ class ExactWrites(OperationKind):
 
     def results(self, reply: ExactDone) -> list[Any]:
         self.client.on_reply(reply, runtime.wall_ms())
-        return _ended(reply)
+        return _results_of(reply)
 
     def error_of(self, failure: Failure) -> DynamoError:
         if failure.code in OUTCOME_UNKNOWN:
@@ -128,6 +132,6 @@ def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound[Any]:
     return ExactFound(value, version, left_ms / 1000 if left_ms and value is not None else None)
 
 
-def _ended(reply: ExactDone) -> list[Any]:
+def _results_of(reply: ExactDone) -> list[Any]:
     columns = reply.outcomes, reply.versions, reply.values, reply.left_ms
-    return list(map(ExactResult, *columns))
+    return list(map(_new_result, zip(*columns, strict=True)))

@@ -68,7 +68,7 @@ class ExactWriter:
                         if not is_repeated or not error.maybe_applied:
                             raise
                         result = await self._repeat(row, options, client, error, began)
-        if (refusal := _error_of(result, write, write.key)) is not None:
+        if result.outcome and (refusal := _error_of(result, write, write.key)):
             self._coding.decode_error(refusal)
             raise refusal
         return result
@@ -94,8 +94,8 @@ class ExactWriter:
             with budget.step(options.timeout_s) as left_s:
                 again = options.again()._replace(timeout_s=left_s or options.timeout_s)
                 try:
-                    ended: ExactResult = await shared.exact_writes.add(row, again, client)
-                    return ended
+                    result: ExactResult = await shared.exact_writes.add(row, again, client)
+                    return result
                 except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
                     # A failed retry says nothing about the first try (rule known-outcomes).
                     await asyncio.sleep(UNKNOWN_PAUSE_S)
@@ -118,14 +118,16 @@ class ExactWriter:
                 results.update(zip(left, outcomes, strict=True))
                 left = [key for key in left if isinstance(results[key], ForgottenError)]
         return [
-            _error_of(one, writes[key], key) or one if isinstance(one, ExactResult) else one
+            _error_of(one, writes[key], key) or one
+            if isinstance(one, ExactResult) and one.outcome
+            else one
             for key, one in results.items()
         ]
 
 
-def _error_of(ended: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
-    if ended.end == Outcome.REFUSED:
-        return ConditionFailedError(ended.version, ended.value, write.condition, key)
-    if ended.end == Outcome.NO_NUMBER:
-        return NotANumberError(ended.version, ended.value, key)
+def _error_of(result: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
+    if result.end == Outcome.REFUSED:
+        return ConditionFailedError(result.version, result.value, write.condition, key)
+    if result.end == Outcome.NO_NUMBER:
+        return NotANumberError(result.version, result.value, key)
     return None

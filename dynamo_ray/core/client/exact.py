@@ -107,7 +107,7 @@ class ExactClient:
 
     def on_reply(self, reply: ExactDone, wall_ms: int, ids: Sequence[bytes] = ()) -> None:
         """Learn the cluster's time from a reply to writes. Only `keeps_own_time` needs `ids`."""
-        is_refused = any(map(is_id_refused, reply.failures))
+        is_refused = bool(reply.failures) and any(map(is_id_refused, reply.failures))
         if not self._keeps_own_time:
             self._corrected.learn(reply.clock, wall_ms, is_refused)
         elif is_refused:
@@ -132,6 +132,8 @@ class ExactClient:
             self.on_reply(reply, wall_ms, ids)
 
     def _generator_of(self, ids: Sequence[bytes]) -> IdGenerator | None:
+        if not self._keeps_own_time:
+            return self._usual
         for generator in (self._usual, self._corrected):
             if ids and generator.has_made(ids[0]):
                 return generator

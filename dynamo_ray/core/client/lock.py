@@ -23,7 +23,7 @@ class Terms(NamedTuple):
     retry_s: float = 0.0
     """For how long failed requests to take or release the lock are repeated, even after wait_s."""
     is_fenced: bool = False
-    """The holder's writes are fenced. It needs no notice, and may resume after a late renewal."""
+    """The holder's writes are fenced. It needs no warning, and may resume after a late renewal."""
 
     @property
     def notice_s(self) -> float:

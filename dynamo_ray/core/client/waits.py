@@ -2,11 +2,11 @@
 
     new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
                        ▲              │ no
-                       └── notice ◄── watch the version that was read
+                       └─ notified ◄─ watch the version that was read
 
 Only a read that began after a waiter's call can end its wait, so waits are linearizable. All
-waiters on a key share its reads and its watch. If reads fail, or notices keep coming although the
-key has not changed, the reads slow down. That also serves clusters that cannot watch keys.
+waiters on a key share its reads and its watch. If reads fail, or notifications keep coming for an
+unchanged key, the reads slow down. That also serves clusters that cannot watch keys.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class Content(NamedTuple):
 
     @property
     def has_history(self) -> bool:
-        """False if the version comes from the floor, because the key has no register."""
+        """False if the version comes from the GC watermark, because the key has no register."""
         return self.value is not None or bool(self.done)
 
     def is_expired(self, age_ms: int) -> bool:
@@ -140,7 +140,7 @@ def lifetime_of(content: bytes) -> tuple[int, bytes]:
 
 
 def has_no_margin(content: bytes) -> bool:
-    """Return whether an encoded content has a value with a punctual lifetime."""
+    """Return whether an encoded content has a value whose TTL has no drift margin."""
     return bool(content) and content[0] > HAS_VALUE
 
 

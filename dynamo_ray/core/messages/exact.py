@@ -48,9 +48,9 @@ class Kind(IntEnum):
     versions that may have been used after the backup.
     """
     SET = 5
-    """A put whose lifetime is punctual: it gets no margin for clock drift, unlike a lease."""
+    """A put whose TTL gets no margin for clock drift, unlike a lease."""
     EXPIRE = 6
-    """Give the key's value a new punctual lifetime. The condition must be IF_PRESENT."""
+    """Give the key's value a new TTL without drift margin. The condition must be IF_PRESENT."""
     INSPECT = 7
     """A get that returns the encoded content, without the ids of recent writes."""
     RENEW = 8
@@ -148,7 +148,7 @@ class ExactDone:
     """
 
     KIND: ClassVar[int] = 61
-    outcomes: Sequence[int]  # status codes (class End)
+    outcomes: Sequence[int]  # status codes (class Outcome)
     versions: Sequence[int]  # after the operation
     values: Sequence[bytes | None]  # set after a get, an add or a failed condition
     left_ms: Sequence[int]  # the minimum remaining lifetime, or 0 if the value never expires
@@ -158,6 +158,8 @@ class ExactDone:
 
 @value
 class Operate:
+    """A coordinator's request that an owner run operations as their proposer."""
+
     KIND: ClassVar[int] = 62
     keys: Sequence[bytes]
     partitions: Sequence[int]
@@ -173,7 +175,7 @@ class Operate:
 
 @value
 class FetchExact:
-    """A coordinator's request for an owner's readings of exact keys (readings.py)."""
+    """A coordinator's request to one owner in a quorum read of exact keys (read_replies.py)."""
 
     KIND: ClassVar[int] = 76
     keys: Sequence[bytes]
@@ -182,7 +184,7 @@ class FetchExact:
 
 @value
 class FetchedExact:
-    """An owner's readings of exact keys. It is sent once their registers are fsynced."""
+    """An owner's reply in a quorum read of exact keys, sent once their registers are fsynced."""
 
     KIND: ClassVar[int] = 77
     read_replies: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
@@ -199,7 +201,7 @@ class Vote:
     KIND: ClassVar[int] = 64
     keys: Sequence[bytes]
     partitions: Sequence[int]
-    acceptor_ids: Sequence[bytes]  # the partition's lines as the proposer knows them
+    acceptor_ids: Sequence[bytes]  # the partition's, as the proposer knows them
     ballots: Sequence[bytes]
     contents: Sequence[bytes | None]
     following: Sequence[bytes]  # with an accept: the proposer's next ballot, to promise in advance
@@ -231,21 +233,19 @@ class KeyVote(NamedTuple):
     """
 
     done: bool
-    acceptor_ids: bytes = (
-        b""  # the owner's lines, if they differ from the proposer's or it cannot vote
-    )
+    acceptor_ids: bytes = b""  # the owner's, if they differ or it cannot vote
     promised: bytes = b""
     accepted: bytes = b""
     content: bytes | None = None  # the accepted content, or None if the proposer already has it
     # The time since the owner first saw the write that set the value's lifetime. If the owner has
     # estimated it from system clocks, it is inverted (~), and so negative.
     age_ms: int = 0
-    watermark: bytes = b""  # the partition's floor, if the owner has no register for this key
+    watermark: bytes = b""  # the GC watermark, if the owner has no register for this key
 
 
 @value
 class RecoverRegisters:
-    """An heir's request to another owner for a page of registers, starting after the key `after`.
+    """A recovering acceptor's request for a page of another's registers, after the key `after`.
 
     An owner that has lost votes itself refuses, unless an operator has accepted data loss.
     """
@@ -259,27 +259,27 @@ class RecoverRegisters:
 
 @value
 class RecoveredRegisters:
-    """A page of registers that an owner sends to an heir, sorted by key."""
+    """A page of registers that an owner sends to a recovering acceptor, sorted by key."""
 
     KIND: ClassVar[int] = 67
     keys: Sequence[bytes]
     registers: Sequence[bytes]
     meta: bytes  # the sender's encoded metadata of the partition (core/exact/metadata.py)
-    acceptor_ids: bytes  # the current lines if the heir's are out of date; the page is then empty
+    acceptor_ids: bytes  # the current ones if the request's are outdated; the page is then empty
     last: bool
 
 
 @value
 class TransferRegisters:
-    """A page of registers that a slot's giver sends to its receiver during a move."""
+    """A page of registers that a transfer's source node sends to its target."""
 
     KIND: ClassVar[int] = 68
     partition: int
-    token: bytes  # identifies the move, so that delayed pages of an earlier attempt are refused
-    first: bool  # if set, the receiver drops its old registers of the partition
+    token: bytes  # identifies the transfer, so that late pages of an earlier attempt are refused
+    first: bool  # if set, the target drops its old registers of the partition
     keys: Sequence[bytes]
     registers: Sequence[bytes | None]
-    meta: bytes = b""  # on the last page only: the giver's metadata of the partition
+    meta: bytes = b""  # on the last page only: the source's metadata of the partition
 
 
 @value
@@ -332,7 +332,7 @@ class Ballots:
 
 @value
 class SetCutoff:
-    """A request that an owner store a compaction's cutoff, and raise its floor to `watermark`."""
+    """A request that an owner store a compaction's cutoff, and raise its GC watermark."""
 
     KIND: ClassVar[int] = 92
     partition: int
