@@ -26,11 +26,11 @@ from dynamo_ray.first_seen.logic.keys import ID_PREFIX, LOG_PREFIX, PREFIX, logs
 SETS_PREFIX = PREFIX
 SCRIPTS_PREFIX = b"dynamo-ray:script:"
 COLUMNS_PREFIX = b"dynamo-ray:columns:"
-TURN_MARK = "dynamo-ray:turn:"  # begins the value of a turn's lease
+TURN_TAG = "dynamo-ray:turn:"  # begins the value of a turn's lease
 # LangGraph lists the keys under these, and would fail on those of another program.
 RESERVED = tuple(b"langgraph/%b/" % kind for kind in b"head turn data item piece".split())
 RANDOM_DIGITS, SET_DIGITS, SHA1_DIGITS, SHA256_DIGITS = 20, 32, 40, 64
-_HASH_MARK = b"\xff\xff"  # before the hash that ends a shortened key
+_HASH_TAG = b"\xff\xff"  # before the hash that ends a shortened key
 _ITEM_START = b'{"format":'
 _LENGTH_BYTES = {0xD9: 1, 0xDA: 2, 0xDB: 4}  # after each of msgpack's tags for a long string
 
@@ -74,7 +74,7 @@ def _langgraph_kind(parts: list[bytes]) -> KeyKind | None:
         case [b"data", _, area, b"renewed"] | [b"data", _, area, b"page" | b"value", _, *_]:
             return KeyKind.THREAD_DATA if _is_hex(area, RANDOM_DIGITS) else None
         case [b"item", *_, name]:
-            is_item = name.startswith(b"!") or name[:-SHA256_DIGITS].endswith(_HASH_MARK)
+            is_item = name.startswith(b"!") or name[:-SHA256_DIGITS].endswith(_HASH_TAG)
             return KeyKind.ITEM if is_item else None
         case [b"piece", item, version, name, index] if version.isdigit() and index.isdigit():
             is_piece = _is_hex(item, SHA256_DIGITS) and _is_hex(name, RANDOM_DIGITS)
@@ -87,7 +87,7 @@ def is_value_of(kind: KeyKind, value: bytes) -> bool:
     if kind is KeyKind.HEAD:
         return _is_head(value)
     if kind is KeyKind.TURN:
-        return value.startswith(TURN_MARK.encode())
+        return value.startswith(TURN_TAG.encode())
     if kind is KeyKind.ITEM:
         rest = value[len(_ITEM_START) : 64].lstrip(b"0123456789")
         return value.startswith(_ITEM_START) and rest.startswith(b',"namespace":[')

@@ -1,11 +1,12 @@
 """The requests that read and edit the key of a shared value.
 
     addition     put a reservation ─► put the new entries in its place
-    removal      get ─► put the names that are removed, or the folded value if that is small
-    assignment   put a reservation ─► get ─► put both changes, or the folded value
+    removal      get ─► put the names that are removed, or the compacted value if that is small
+    assignment   put a reservation ─► get ─► put both changes, or the compacted value
 
-A change that folds a large value also puts a fold notice and gets again (crdt/logic/policy.py).
-A change of a value with a lifetime always folds it, or waits until another client has.
+A change that compacts a large value also puts a compaction notice and gets again
+(crdt/logic/policy.py). A change of a value with a lifetime always compacts it, or waits until
+another client has.
 
 Apart from the reservation, each put carries a state of the CRDT, whose meaning does not depend on
 the put's own dot. It is therefore harmless if such a put is minted twice.
@@ -133,10 +134,10 @@ class _Change:
         self._edit = edit
         self._budget = budget
         self._reserved: Dot | None = None
-        self._context = CONCURRENT  # covers this change's reservation and fold notices
+        self._context = CONCURRENT  # covers this change's reservation and compaction notices
         self._notices: list[Dot] = []
-        self._volunteers = False  # to fold, although no fold is due
-        self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' folds
+        self._volunteers = False  # to compact, although no compaction is due
+        self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' compactions
         self._lock: UpdateLock | None = None
         self._must_compact = False  # because the key has no room for another sibling
         self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
@@ -181,7 +182,7 @@ class _Change:
         return ()
 
     async def _take_lock(self) -> None:
-        # Concurrent folds would each leave a copy of the whole value as a sibling.
+        # Concurrent compactions would each leave a copy of the whole value as a sibling.
         if self._lock is None:
             self._lock = await self._client._lock(self._key, self._budget)
 
@@ -200,7 +201,7 @@ class _Change:
         assert self._reserved is not None
         unknown = None
         if self._volunteers or policy.is_compaction_due(self._reserved):
-            # An addition must not depend on a read, so it goes on if the fold fails.
+            # An addition must not depend on a read, so it goes on if the compaction fails.
             try:
                 await self._take_lock()
                 found, may_compact = await self._reserve_compaction(await self._get())
@@ -217,21 +218,21 @@ class _Change:
             raise unknown or error from None  # rule known-outcomes
 
     def _own_part(self) -> Value:
-        """Return the additions, with the notices as seen: unseen dots would leave gaps."""
+        """Return this change's additions. Its notices count as seen, to keep the ranges gapless."""
         seen = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._notices))
         if self._reserved is None:
             return seen
         return merge([seen, addition(self._kind, self._reserved, self._edit.adds)])
 
     async def _reserve_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Return the latest read, and False if this change should leave the fold to another."""
+        """Return the latest read, and whether this client, not another, should compact it."""
         if not policy.needs_notice(state_of(found)) or not all(map(is_shared, found.values)):
             return found, True
         return await self._announce_compaction(found)
 
     async def _announce_compaction(self, found: Found) -> tuple[Found, bool]:
-        """Put a notice unless there is one. Return the latest read, and whether it came first."""
-        if policy.folder_of(state_of(found)) is not None:
+        """Announce a compaction unless another client has. Return a read, and True if first."""
+        if policy.first_notice(state_of(found)) is not None:
             return found, False
         try:
             context = await self._put(compaction_notice(self._kind), self._context)
@@ -246,22 +247,21 @@ class _Change:
             found = await self._get()
         except (OperationTimeoutError, UnavailableError, OverloadedError):
             return found, False
-        return found, policy.folder_of(state_of(found)) == notice
+        return found, policy.first_notice(state_of(found)) == notice
 
     async def _read_and_write(self) -> Collection[Entry]:
         found, self._expiring = await self._get(), None
         if self._can_renew_together(found):
             return await self._renew_together(found)
-        must_compact = (
-            self._must_compact or self._ttl_s is not None
-        )  # no sibling may outlive the others
+        # With a TTL, no sibling may outlive the others.
+        must_compact = self._must_compact or self._ttl_s is not None
         should_compact = must_compact or policy.should_compact(state_of(found))
         if should_compact and not must_compact:
             found, should_compact = await self._reserve_compaction(found)
         return await self._write(found, should_compact, must_compact)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
-        """Return the fold of a read, the change to make to it, and the entries that it removes."""
+        """Return the merged siblings, the change to make, and the entries that it removes."""
         siblings = {payload: decode(payload) for payload in found.values}
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
@@ -273,8 +273,8 @@ class _Change:
     ) -> Collection[Entry]:
         compacted, change, removed = self._plan(found)
         if not change.parts and not (found.found and should_compact):
-            # A fold is written even if nothing matches: an earlier attempt of this removal may have
-            # replaced the value at fewer than W nodes.
+            # A compaction is written even if nothing matches: an earlier attempt of this removal
+            # may have replaced the value at fewer than W nodes.
             return ()
         if should_compact:
             try:
@@ -321,7 +321,7 @@ class _Change:
         return removed
 
     async def _await_renewal(self, first: Found, change: Dot | None) -> Found | None:
-        """Wait until another client has folded the put `change`, or return the last read."""
+        """Wait for another client to compact `change`. Return the last read if none does."""
         state, rng = state_of(first), runtime.rng()
         most_s = min(self._patience_s, (self._ttl_s or math.inf) / 2)
         ends_at = runtime.monotonic() + policy.renewal_patience_s(state, most_s, rng.random())
@@ -362,7 +362,7 @@ class _Change:
     async def _renew(
         self, first: Found, found: Found, compacted: Value, change: Value, has_waiters: bool
     ) -> None:
-        """Replace the siblings of `found` by their fold with `change`, and put its receipt."""
+        """Replace the siblings by their merge with `change`, and tell the waiting clients."""
         try:
             dot = await self._replace(found, _changed(compacted, change))
         except TooLargeError:  # with the changes that others have made since the first read
@@ -373,7 +373,7 @@ class _Change:
             )
             return
         if has_waiters and dot is not None:
-            with suppress(DynamoError):  # one of them will fold instead
+            with suppress(DynamoError):  # one of them will compact instead
                 await self._put(self._seen([dot]), CONCURRENT)
 
     async def _withdraw_notices(self) -> None:
@@ -396,17 +396,17 @@ class _Change:
         state = state_of(found)
         if self._reserved is not None or not self._edit.adds:
             self._must_compact = True
-        # If the key is not crowded, another call has probably just folded it. But the limit also
-        # counts bytes that a read does not show, so fold anyway if the refusals go on.
+        # If the key is not crowded, another call has probably just compacted it. But the limit also
+        # counts bytes that a read does not show, so compact anyway if the refusals go on.
         elif policy.is_crowded(state, refusal.siblings, refusal.limit) or tries >= TRIES // 2:
             await self._replace(found, compact(self._kind, state, decode))
 
     async def _await_compaction(self) -> Found | None:
-        """Give another client time to fold the value. Return the last read if none has."""
+        """Give another client time to compact the value. Return the last read if none has."""
         found = await self._get()
         state = state_of(found)
-        folder = policy.folder_of(state)
-        if folder in self._notices or not (folder or policy.needs_notice(state)):
+        notice = policy.first_notice(state)
+        if notice in self._notices or not (notice or policy.needs_notice(state)):
             return found
         patience_s = policy.patience_s(state, runtime.wall_ms(), runtime.rng().random())
         left_s = min(patience_s, self._patience_s)
@@ -418,7 +418,7 @@ class _Change:
             took_s = max(pause_s, runtime.monotonic() - began)
             left_s, self._patience_s = left_s - took_s, self._patience_s - took_s
             later = state_of(found)
-            if policy.folder_of(later) != folder or len(later.versions) < len(state.versions):
+            if policy.first_notice(later) != notice or len(later.versions) < len(state.versions):
                 return None
         return found
 

@@ -58,7 +58,7 @@ def compacted(siblings: tuple[Sibling, ...], max_bytes: int | None = None) -> tu
     if not shared:
         return siblings
     try:
-        # Even a single sibling is rewritten, because a fold records details of its own key's clock.
+        # Even a single sibling is rewritten, because it may record details of its key's clock.
         value = merged_payload(one.value for one in shared)
         shared_contents(value)
     except WrongTypeError:

@@ -10,7 +10,13 @@ from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like,
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
-from dynamo_ray.first_seen.client import Call, SeenSet, Unfinished, checked_text, prepare_call
+from dynamo_ray.first_seen.client import (
+    PreparedCall,
+    SeenSet,
+    Unfinished,
+    checked_text,
+    prepare_call,
+)
 from dynamo_ray.first_seen.stored_sets import RawExactKeys
 
 
@@ -40,7 +46,7 @@ class AsyncFirstSeen:
         """
         return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)
 
-    async def _first_seen(self, call: Call, timeout_s: float | None) -> list[bool]:
+    async def _first_seen(self, call: PreparedCall, timeout_s: float | None) -> list[bool]:
         shared, in_flight, options = self._prepare(timeout_s)
         if not call.digests:
             return []

@@ -1,6 +1,6 @@
 """The client's side of `exact.first_seen` and `exact.forget_seen` (first_seen/logic/).
 
-A call hashes its keys, and claims them at a coordinator in the name of its caller.
+A call hashes its keys, and adds them at a coordinator in the name of its caller.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ FORGOTTEN_CALLS = (
 )
 
 
-class Call(NamedTuple):
+class PreparedCall(NamedTuple):
     """The arguments of a call, prepared in the caller's thread, which knows the Ray task."""
 
     name: bytes
@@ -63,15 +63,15 @@ class Call(NamedTuple):
     run: object  # equal for a call and its repetition
 
 
-def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> Call:
+def prepare_call(keys: Iterable[Any], name: Key, call_id: Key | None) -> PreparedCall:
     digests, name = digests_of(keys), checked_text("name", name)
     if call_id is not None:
         call_id = checked_text("call_id", call_id)
-        return Call(name, digests, named_caller(call_id), call_id)
+        return PreparedCall(name, digests, named_caller(call_id), call_id)
     run, call = current_run(), runtime.random_bytes(CALL_BYTES)
     task, attempt, worker = run or (runtime.random_bytes(CALL_BYTES), 0, b"")
     process = blake2b(worker, digest_size=PROCESS_BYTES).digest()
-    return Call(name, digests, caller(task, attempt, process, call), run)
+    return PreparedCall(name, digests, caller(task, attempt, process, call), run)
 
 
 def checked_text(argument: str, given: Any) -> bytes:
@@ -131,19 +131,19 @@ def _digest(key: Any) -> bytes:
 
 
 class Unfinished:
-    """The callers of recently failed calls, so that a repetition gets the keys they claimed."""
+    """The caller ids of recently failed calls, so that a retry gets the keys that they added."""
 
     def __init__(self) -> None:
         self._callers: dict[object, list[bytes]] = {}  # several equal calls may have failed
         self._count = 0
 
-    def resume(self, call: Call) -> Call:
+    def resume(self, call: PreparedCall) -> PreparedCall:
         signature = _signature(call) if self._count else None
         if signature not in self._callers:
             return call
         return call._replace(caller=self._take(signature))
 
-    def remember(self, call: Call) -> None:
+    def remember(self, call: PreparedCall) -> None:
         if isinstance(call.run, bytes):  # a call_id gives the same caller anyway
             return
         self._callers.setdefault(_signature(call), []).append(call.caller)
@@ -160,7 +160,7 @@ class Unfinished:
         return earlier
 
 
-def _signature(call: Call) -> object:
+def _signature(call: PreparedCall) -> object:
     # With the process id, forked children do not all resume their parent's call.
     keys = blake2b(b"".join(call.digests), digest_size=16).digest()
     return call.name, call.run, runtime.process_id(), keys
@@ -181,7 +181,7 @@ class SeenSet:
         self._stored = StoredSet(exact, name, self._budget)
         self._may_have_added = False
 
-    async def first_seen(self, call: Call, usual_s: float) -> list[bool]:
+    async def first_seen(self, call: PreparedCall, usual_s: float) -> list[bool]:
         distinct = list(dict.fromkeys(call.digests))
         try:
             flags = await self._add_to_current_set(call.caller, distinct, usual_s)
@@ -189,7 +189,7 @@ class SeenSet:
             if not self._may_have_added or _is_damage(error):
                 raise
             if error.retryable:
-                cause = str(error).partition("; ")[0]  # its advice would deny the claim
+                cause = str(error).partition("; ")[0]  # its advice would deny that
                 raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
             error.args = (f"{str(error).replace('nothing was applied: ', '')}; {REPEAT}",)
             raise

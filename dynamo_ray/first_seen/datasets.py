@@ -1,10 +1,10 @@
 """`drop_seen`: removes duplicates from a Ray Dataset, however Ray repeats the work.
 
-    one row per key in each batch ─► shuffle: one row per key ─► materialize ─► claim the keys
+    one row per key in each batch ─► shuffle: one row per key ─► materialize ─► add the keys
 
-All tasks claim in the name of the one call of `drop_seen`. The answer for a key therefore never
+All tasks add keys in the name of the one call of `drop_seen`. The answer for a key therefore never
 changes, whichever task asks, and in whatever batch. That cannot tell two rows of one key apart, so
-the shuffle comes first. Its result is kept, so that no pass claims a key that the next one lacks.
+the shuffle comes first. Its result is kept, so that no pass adds a key that the next one lacks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dynamo_ray.cluster.connecting import ConnectArguments, open_async
 from dynamo_ray.cluster.datasets import missing_column, reachable_way
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, WrongTypeError
-from dynamo_ray.first_seen.client import Call, digests_of, prepare_call
+from dynamo_ray.first_seen.client import PreparedCall, digests_of, prepare_call
 
 DIGEST, GROUP = "__dynamo_ray_digest", "__dynamo_ray_group"
 PARTITION_BYTES = 64 << 20
@@ -90,13 +90,13 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
     return rows.take(pa.array([places[digest] for digest in sorted(places)], pa.int64()))
 
 
-def unseen_rows(rows: pa.Table, way: ConnectArguments, call: Call) -> pa.Table:
-    """Keep the rows whose keys belong to `call`, which claims those that are new."""
+def unseen_rows(rows: pa.Table, way: ConnectArguments, call: PreparedCall) -> pa.Table:
+    """Keep the rows whose keys belong to `call`, which adds those that are new."""
     flags = asyncio.run(_add_keys(way, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 
 
-async def _add_keys(way: ConnectArguments, call: Call) -> list[bool]:
+async def _add_keys(way: ConnectArguments, call: PreparedCall) -> list[bool]:
     client = await open_async(way)
     try:
         return await retried(

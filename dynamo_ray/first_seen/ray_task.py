@@ -1,7 +1,7 @@
 """Identifies the Ray task that the calling thread is running, without importing Ray.
 
-Ray marks only one kind of repetition: a task that it runs again keeps its id. Wherever Ray can
-repeat work without that mark, the caller is warned.
+Ray shows only one kind of repetition: a task that it runs again keeps its id. Wherever Ray can
+repeat work under a new id, the caller is warned.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ REMIND_S = 600  # a driver may have connected, or begun other work, since the la
 TELL_S = 60.0  # importing Ray is slow on a busy machine
 
 
-class Run(NamedTuple):
+class TaskRun(NamedTuple):
     """A run of a task. Processes that it forks belong to the same run."""
 
     task: bytes
@@ -40,7 +40,7 @@ class Run(NamedTuple):
     worker: bytes = b""  # tells apart the runs of an async actor's method after a restart
 
 
-def current_run() -> Run | None:
+def current_run() -> TaskRun | None:
     """Return the current run of a Ray task, or None outside a task. Warns if that is not enough."""
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
@@ -53,7 +53,10 @@ def current_run() -> Run | None:
         # Task ids repeat in every new Ray cluster, while the store's data may be older than that.
         task = f"{ray_internals.session_name(context)}/{context.get_task_id()}"
         attempt = ray_internals.task_attempt(context)
-        run, doubt = Run(task.encode(), attempt, context.get_worker_id().encode()), _doubt(context)
+        run, doubt = (
+            TaskRun(task.encode(), attempt, context.get_worker_id().encode()),
+            _doubt(context),
+        )
     if doubt:
         warn(CANNOT_KNOW + doubt, stacklevel=5)
     return run

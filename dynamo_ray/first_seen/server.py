@@ -28,7 +28,7 @@ from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
 
 T = TypeVar("T")
 Event = Callable[[T], Sequence[Effect]]
-SHARE = 0.8  # of a claim's time-out, after which it is answered; the rest is for the reply
+SHARE = 0.8  # of a request's time-out, after which it is answered; the rest is for the reply
 EVICT_S = 5.0
 
 
@@ -68,7 +68,7 @@ class FirstSeenRequests(Service):
         self._schedule()
 
     def _schedule(self) -> None:
-        # Claims that arrive in the same iteration of the event loop share a segment.
+        # Requests that arrive in the same iteration of the event loop share a segment.
         if not self._is_scheduled:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._advance)

@@ -1,8 +1,9 @@
 """Creates, checks and deletes the exact keys of a `first_seen` set (first_seen/logic/keys.py).
 
 The order of the steps lets damage be told from work in progress. A new log gets its first segment
-and its seal before the id names it. Forgetting marks the log as void, then deletes the id, then the
-log, and the mark last. So a log with claims is always either named by the id or void.
+and its checksum record before the id names it. Forgetting marks the log as void, then deletes the
+id, then the log, and that flag last. So a log with added keys is always either named by the id or
+void.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ class StoredSet:
     async def accept_rollback(self, id_: ExactFound) -> bool:
         """Go on with what is left of a log, if an operator has rolled it back. Return whether so.
 
-        A backup is no snapshot, so it can hold a seal without the segments just before it. Only a
-        restore and `accept-loss` make the id's version jump.
+        A backup is no snapshot, so it can hold a checksum record without the segments just before
+        it. Only a restore and `accept-loss` make the id's version jump.
         """
         log = self.log_of(id_)
         stored = await self._get(log + CHECKSUM)
@@ -136,10 +137,8 @@ class StoredSet:
         )
 
     async def _has_keys(self, log: bytes) -> bool:
-        if (await self._get(log + CHECKSUM)).value not in (
-            None,
-            encode_record(log, first_record(log)),
-        ):
+        record = (await self._get(log + CHECKSUM)).value
+        if record not in (None, encode_record(log, first_record(log))):
             return True
         # A call that overlaps forgetting can leave segments behind, but not the first one.
         for number in (0, 1) if keys.needs_checksum(log) else (0,):

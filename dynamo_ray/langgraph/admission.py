@@ -1,6 +1,6 @@
 """Pure functions that decide which run may write to a thread.
 
-A run *claims* the thread with its first commit, which succeeds only if the thread is as the run
+A run *acquires* the thread with its first commit, which succeeds only if the thread is as the run
 read it. That begins a new epoch, and the run may then commit until the next epoch begins.
 """
 
@@ -75,7 +75,7 @@ def position_of(head: Head) -> Position:
 def refusal(head: Head, run_id: str, seen: Position | None, has_acquired: bool) -> Refusal | None:
     """Return why the run may not commit on top of `head`, or None if it may.
 
-    `seen` is the position at which the run read or claimed the thread. It is None for a caller
+    `seen` is the position at which the run read or acquired the thread. It is None for a caller
     that writes without reading, which therefore cannot have missed anything.
     """
     if head.writer == run_id or seen is None:
@@ -98,7 +98,7 @@ def is_superseded(head: Head, checkpoint: CheckpointEntry) -> bool:
 
 
 def acquire(head: Head, run_id: str, turn: str, ttl_s: float | None) -> Head:
-    """Begin the run's epoch. This also cancels a prune or a copy, which may have died."""
+    """Make the run the thread's only writer. This cancels a prune or copy, which may have died."""
     return end_epoch(head)._replace(
         writer=run_id, turn=turn, staging_area="", ttl_s=ttl_s if head.is_empty else head.ttl_s
     )
@@ -131,7 +131,7 @@ def stored_answer(writes: Iterable[Write]) -> Write | None:
 
 
 def is_open(answer: Write, writes: Sequence[Write]) -> bool:
-    """Return whether a run is, or was when it died, still working on the answer.
+    """Return whether the run that answered an interrupt has not finished with that answer.
 
     A run has finished with its answer when a task has interrupted again or failed. A run's writes
     may be stored in any order, so this compares epochs.

@@ -93,7 +93,7 @@ def _graph_with_id(run_id: UUID | None) -> Chain | None:
 
 
 def _graph_of_task(metadata: dict[str, Any]) -> Chain | None:
-    """Return the graph of the caller if a chain is a task, which may outlive that caller."""
+    """Return the graph that started a chain, if that is a task, which may outlive its caller."""
     path = metadata.get(PATH)
     if not isinstance(path, tuple) or path[-1:] != (True,):
         return None

@@ -1,7 +1,7 @@
 """An asynchronous interface to the exact keys of both kinds of client, with retries.
 
-The checkpointer and the store are written once, as coroutines over a `Connection`. With a blocking
-client these coroutines never suspend, so they run in any thread without an event loop.
+The checkpointer and the store are written once, as coroutines over an `ExactConnection`. With a
+blocking client these coroutines never suspend, so they run in any thread without an event loop.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def new_backoff() -> Backoff:
     return Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S, runtime.rng())
 
 
-class Connection(ABC):
+class ExactConnection(ABC):
     """The exact keys of a client. Requests are repeated after errors that may pass.
 
     A conditional write that reports a conflict may therefore have succeeded in an earlier attempt.
@@ -203,7 +203,7 @@ class Connection(ABC):
     async def _list(self, prefix: bytes, after: bytes | None, limit: int | None) -> list[bytes]: ...
 
 
-class BlockingConnection(Connection):
+class BlockingConnection(ExactConnection):
     client: Client
 
     def run(self, work: Work[T]) -> T:
@@ -258,7 +258,7 @@ class BlockingConnection(Connection):
         return list(self.client.exact.keys(prefix, after=after, limit=limit))
 
 
-class AsyncConnection(Connection):
+class AsyncConnection(ExactConnection):
     client: AsyncClient
 
     def __init__(self, client: AsyncClient) -> None:
@@ -316,7 +316,7 @@ class AsyncConnection(Connection):
         return task
 
 
-def connection_to(client: Client | AsyncClient) -> Connection:
+def connection_to(client: Client | AsyncClient) -> ExactConnection:
     if isinstance(client, Client):
         return BlockingConnection(client)
     if isinstance(client, AsyncClient):

@@ -18,7 +18,7 @@ from langgraph.store.base import Item, PutOp, SearchItem
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
 from dynamo_ray.langgraph import item_values, layout
-from dynamo_ray.langgraph.connection import Connection, new_backoff
+from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.threads.records import FORMAT, NEWEST_FORMAT, check_format
 from dynamo_ray.langgraph.threads.thread import random_name
@@ -61,7 +61,7 @@ class Stored(NamedTuple):
 class Items:
     """Reads and writes items by their keys."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: ExactConnection) -> None:
         self._connection = connection
 
     async def locate(self, whole: bytes) -> bytes:
@@ -105,7 +105,7 @@ class Items:
                 written |= await self._connection.put_many(items, stored_s, versions)
             for key, (_, pieces) in new.items():
                 if ours := [*pieces, *(old[key].pieces if key in old else ())]:
-                    await self._sweep(key, ours)
+                    await self._collect_garbage(key, ours)
             puts = {key: op for key, op in puts.items() if key not in written}
             if puts and not await self._connection.pause(backoff):
                 raise OverloadedError(1, "other programs keep changing the same item")
@@ -115,7 +115,7 @@ class Items:
         await self._connection.delete_many(old)
         for key, item in old.items():
             if item.pieces:
-                await self._sweep(key, item.pieces)
+                await self._collect_garbage(key, item.pieces)
 
     async def refresh(self, items: Iterable[Stored]) -> None:
         """Renew the items that would otherwise expire within their lifetime from now."""
@@ -149,7 +149,7 @@ class Items:
             item.fields["value"] = item_values.loads(base64.b64decode(item.fields["packed"]))
         return item
 
-    async def _sweep(self, key: bytes, ours: list[bytes]) -> None:
+    async def _collect_garbage(self, key: bytes, ours: list[bytes]) -> None:
         """Delete an item's pieces that are not in use, and that no put can still commit."""
         listed = await self._connection.keys(layout.item_pieces(key))
         item = (await self.read_without_values([key])).get(key)

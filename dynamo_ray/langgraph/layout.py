@@ -13,12 +13,12 @@ LONGEST_NAME = 150  # in bytes; a longer name is replaced by its hash
 ID_BYTES = 36  # how much of a checkpoint's id the key of a page holds: all of a UUID
 PIECE_BYTES = 1_000_000
 MAX_PAGES = 10**12 - 1
-# An item's longer key, if the cluster refuses it, keeps its beginning and gets a mark and its hash.
-LONGEST_KEY, KEPT_BYTES, HASH_MARK = 1024, 950, b"\xff\xff"
+# An item's longer key, if the cluster refuses it, keeps its beginning and gets a tag and its hash.
+LONGEST_KEY, KEPT_BYTES, HASH_TAG = 1024, 950, b"\xff\xff"
 
 
 class Page(NamedTuple):
-    """The facts that the key of a page holds. A page's entries all belong to one namespace.
+    """The summary of a page of checkpoints that its key encodes. A page has one namespace.
 
     Keys sort newest first. Each also bounds all earlier pages, so a reader can stop listing early.
     """
@@ -115,7 +115,7 @@ def item_key(prefix: str, namespace: tuple[str, ...], key: str) -> bytes:
 
 
 def shortened(whole: bytes) -> bytes:
-    return whole[:KEPT_BYTES] + HASH_MARK + hashlib.sha256(whole).hexdigest().encode()
+    return whole[:KEPT_BYTES] + HASH_TAG + hashlib.sha256(whole).hexdigest().encode()
 
 
 def item_pieces(key: bytes) -> bytes:
@@ -132,14 +132,14 @@ def version_of_piece(piece: bytes) -> int:
 
 
 def namespace_of_item(key: bytes) -> tuple[str, ...]:
-    """Return the namespace that an item's key names, unless that has a HASH_MARK."""
+    """Return the namespace that an item's key names, unless that has a HASH_TAG."""
     labels = key.split(b"/")[2:-1]
     return tuple(unquote_to_bytes(label).decode("utf-8", "surrogatepass") for label in labels)
 
 
 def after_items_beside(key: bytes) -> bytes:
     """Return a key that sorts directly after all items in the same namespace as the item `key`."""
-    return key if HASH_MARK in key else key.rpartition(b"/")[0] + b"/!\xff"
+    return key if HASH_TAG in key else key.rpartition(b"/")[0] + b"/!\xff"
 
 
 def check_prefix(prefix: str) -> str:

@@ -1,4 +1,4 @@
-"""A run's writes to a thread: claiming the thread, and committing waiting entries together."""
+"""A run's writes to a thread: acquiring the thread, and committing waiting entries together."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from dynamo_ray.langgraph.turn import Turn, busy
 LINGER_S = 0.002
 
 _IMPORTED = id_for_now()  # tells apart processes with the same pid
-_graph_runs: WeakValueDictionary[str, Run] = WeakValueDictionary()
+_graph_runs: WeakValueDictionary[str, GraphRun] = WeakValueDictionary()
 _last_begun: ContextVar[str] = ContextVar("dynamo_ray_run", default="")
 
 
@@ -48,7 +48,7 @@ class Waiting:
     is_done: bool = False
 
 
-class Run:
+class GraphRun:
     """The writer for one invocation of a graph with all its subgraphs, or for one direct caller.
 
     It may be used by several threads or tasks. Once a commit has failed, all later ones fail.
@@ -85,7 +85,7 @@ class Run:
         # The page area in which each checkpoint was last known to exist; None while it is queued.
         self._known: dict[Name, str | None] = {}
 
-    def begin(self, graph: Chain) -> Run:
+    def begin(self, graph: Chain) -> GraphRun:
         """Note that this is the run of a graph, which the current task or thread is starting."""
         self._graph = graph
         self._driver, self.activity.latest_run = ref(_current_driver()), self._id
@@ -93,7 +93,7 @@ class Run:
         _last_begun.set(self._id)
         return self
 
-    def follow(self, previous: Run) -> None:
+    def follow(self, previous: GraphRun) -> None:
         """Adopt a direct caller's previous read: `update_state` may read twice before it writes."""
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
@@ -111,7 +111,7 @@ class Run:
         return self._graph is not None and self._graph.is_running and self._failure is None
 
     def knows_to_be_over(self, run_id: str) -> bool:
-        """Return whether another run has certainly ended, or was left for this one."""
+        """Return whether another run has certainly ended, or was abandoned for this one."""
         if not _is_local(run_id):
             return not run_id  # a turn has ended it
         other = _graph_runs.get(run_id)
@@ -181,7 +181,7 @@ class Run:
                 raise busy(self.thread)
 
     def refuse(self, reason: Refusal) -> None:
-        """Make all further writes fail; if for another process's answer, only if that is alive."""
+        """Make all further writes fail. A rival's answer counts only while that rival is alive."""
         with self._mutex:
             if reason is Refusal.ANSWERED and not _is_local(self._rival):
                 self._yields_to_rival = True
@@ -279,7 +279,7 @@ class Run:
                 self._state = await self.thread.clean_up(state)
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
-        """Have a heartbeat from the first step that rests on an answer to the next checkpoint."""
+        """Send heartbeats from the step after an answered interrupt to the next checkpoint."""
         if any(isinstance(one, CheckpointEntry) and one.namespace == ROOT for one in stored):
             self.is_answering = False
             if self._stop_heartbeat is not None:
@@ -322,7 +322,7 @@ class Run:
         return state, appended.entries
 
     async def _placed(self, head: Head, drafts: list[Entry]) -> list[Entry]:
-        """Clear the first draft's `is_unordered` if it belongs at the end of the log after all."""
+        """Mark the first new checkpoint as in order if it belongs at the end of the log."""
         first = drafts[0]
         if head.is_unordered or not isinstance(first, CheckpointEntry) or not first.is_unordered:
             return drafts

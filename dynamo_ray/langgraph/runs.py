@@ -28,7 +28,7 @@ from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph.admission import Refusal
 from dynamo_ray.langgraph.chains import Chain, running_nodes, starting_graph
 from dynamo_ray.langgraph.errors import ThreadMovedOnError
-from dynamo_ray.langgraph.run import Run
+from dynamo_ray.langgraph.run import GraphRun
 from dynamo_ray.langgraph.threads.thread import Thread
 from dynamo_ray.langgraph.turn import current_turn
 
@@ -43,7 +43,7 @@ Configurable = Mapping[str, Any]
 class Invocation:
     """A call of a graph, with its subgraphs, on one thread."""
 
-    run: Run
+    run: GraphRun
     control: Any  # this and `graph` are held so that their ids stay unique
     graph: Chain
     caller: Chain | None  # the node whose run this graph has joined
@@ -51,9 +51,9 @@ class Invocation:
 
 @dataclass
 class Read:
-    """A direct caller's read. Copies of the context share this object, and so can end it."""
+    """A read outside any graph run. Copies of the context share it, and so can invalidate it."""
 
-    run: Run | None
+    run: GraphRun | None
 
 
 _reads: ContextVar[tuple[Read, ...]] = ContextVar("dynamo_ray_reads", default=())
@@ -97,7 +97,7 @@ class Runs:
             self._by_writer.setdefault(runtime.stream_writer, {})[thread.id] = invocation
             return invocation
 
-    def for_reading(self, thread: Thread, config: RunnableConfig) -> list[Run]:
+    def for_reading(self, thread: Thread, config: RunnableConfig) -> list[GraphRun]:
         """Return the runs that may continue a read, the likeliest first.
 
         Call it in the caller's context, like the other methods.
@@ -121,7 +121,7 @@ class Runs:
         namespace: str,
         checkpoint_id: str | None,
         child: str = "",
-    ) -> Run:
+    ) -> GraphRun:
         """Return the run that adds writes, or the checkpoint `child`, to this checkpoint."""
         invocation = self.invocation(thread, config)
         if invocation and invocation.caller and not invocation.caller.is_running:
@@ -143,13 +143,13 @@ class Runs:
         run = self._of_graph(thread, config) or (None if read is None else read.run)
         return run is not None and run.has_seen(namespace, checkpoint_id)
 
-    def _of_graph(self, thread: Thread, config: RunnableConfig) -> Run | None:
+    def _of_graph(self, thread: Thread, config: RunnableConfig) -> GraphRun | None:
         invocation = self.invocation(thread, config) or self._calling_node(thread)[1]
         return None if invocation is None else invocation.run
 
-    def _new_run(self, thread: Thread, config: RunnableConfig) -> Run:
+    def _new_run(self, thread: Thread, config: RunnableConfig) -> GraphRun:
         forget_read(thread)
-        return Run(thread, current_turn(thread, config["configurable"]))
+        return GraphRun(thread, current_turn(thread, config["configurable"]))
 
     def _known(self, thread: Thread, configurable: Configurable) -> Invocation | None:
         runtime: Any = configurable.get(RUNTIME)
@@ -176,7 +176,7 @@ class Runs:
 
 
 def forget_read(thread: Thread) -> None:
-    """Note that the caller uses the thread anew, so that it knows its last read to be outdated."""
+    """Discard the caller's remembered read of the thread, which its new call makes outdated."""
     if read := _read_of(thread):
         read.run = None
 

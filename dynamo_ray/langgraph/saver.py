@@ -31,7 +31,7 @@ from dynamo_ray.langgraph.answers import OpenAnswer
 from dynamo_ray.langgraph.connection import Work, connection_to
 from dynamo_ray.langgraph.errors import ThreadBusyError, ThreadMovedOnError
 from dynamo_ray.langgraph.layout import check_prefix
-from dynamo_ray.langgraph.run import Run
+from dynamo_ray.langgraph.run import GraphRun
 from dynamo_ray.langgraph.runs import (
     Runs,
     check_langgraph,
@@ -135,13 +135,13 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def _note_answer(
         self,
-        run: Run,
+        run: GraphRun,
         config: RunnableConfig,
         found: CheckpointTuple,
         snapshot: Snapshot,
         entry: CheckpointEntry,
     ) -> None:
-        """Watch the run's use of the answer that it has found, or withhold that answer from it."""
+        """Track how the run uses another run's answer to an interrupt, or hide that answer."""
         writes, head = Decoder(self.serde, snapshot).writes(entry), snapshot.head
         answer = admission.stored_answer(writes)
         if answer is None or found.pending_writes is None:
@@ -274,7 +274,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
-    ) -> tuple[Run, Work[RunnableConfig]]:
+    ) -> tuple[GraphRun, Work[RunnableConfig]]:
         """Serialize a checkpoint before a node can change its values. Return how to store it."""
         thread, namespace, parent = self._address(config)
         run = self._runs.for_writing(thread, config, namespace, parent, checkpoint["id"])
@@ -325,7 +325,7 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def _put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str
-    ) -> tuple[Run, Work[None]]:
+    ) -> tuple[GraphRun, Work[None]]:
         thread, namespace, checkpoint_id = self._address(config)
         if checkpoint_id is None:
             raise BadRequestError("writes belong to a checkpoint; put checkpoint_id in the config")

@@ -167,8 +167,8 @@ class DynamoRayStore(BaseStore):
         found: set[tuple[str, ...]] = set()
         after = None
         while keys := await self._connection.keys(prefix[: layout.KEPT_BYTES], after, CALL_KEYS):
-            hashed = await self._items.read_without_values(k for k in keys if layout.HASH_MARK in k)
-            named = {layout.namespace_of_item(key) for key in keys if layout.HASH_MARK not in key}
+            hashed = await self._items.read_without_values(k for k in keys if layout.HASH_TAG in k)
+            named = {layout.namespace_of_item(key) for key in keys if layout.HASH_TAG not in key}
             for namespace in named | {item.namespace for item in hashed.values()}:
                 if all(matching.matches_namespace(namespace, one) for one in conditions):
                     found.add(namespace[: op.max_depth])

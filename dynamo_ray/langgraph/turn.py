@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from dynamo_ray.add_ons import TURN_MARK
+from dynamo_ray.add_ons import TURN_TAG
 from dynamo_ray.client.exact.lock_driver import LockDriver
 from dynamo_ray.core.client.lock import Terms
 from dynamo_ray.errors import BadRequestError, DynamoError, LockBusyError
@@ -38,7 +38,7 @@ class Turn:
     """A lease on one thread, for a single `with` or `async with`. See `DynamoRaySaver.turn`."""
 
     def __init__(self, thread: Thread, ttl_s: float, wait_s: float) -> None:
-        self.token = TURN_MARK + random_name()
+        self.token = TURN_TAG + random_name()
         self._thread = thread
         self._connection, self._activity = thread.connection, Activity.of(thread)
         terms = Terms(ttl_s, wait_s, RETRY_S, is_fenced=True)

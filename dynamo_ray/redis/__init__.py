@@ -1,6 +1,6 @@
 """A server for Redis clients, which runs in a coordinator and stores its data in exact keys.
 
-    listener ─► connection ─► pipeline ─► session ─► commands ─► store ─► core/redis ─► coordinator
+    listener ─► connection ─► pipeline ─► dispatch ─► commands ─► store ─► logic/ ─► coordinator
 
 See docs/using/redis.md.
 """

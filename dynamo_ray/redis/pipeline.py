@@ -105,7 +105,7 @@ class Pipeline:
         return reply
 
     def repeat(self, gets: bytes) -> None:
-        """Run the input next that has failed on the fast path."""
+        """Put GET commands that failed on the fast path back in front of the input."""
         self.parser.unread(gets)
         self._spent_s = TIMEOUT_SHARE * self._session.server.store.timeout_s
 

@@ -44,7 +44,7 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 
 class Store:
-    """The shell around the scheduler of core/redis. All connections share it."""
+    """Sends the scheduler's requests and runs its timers. All connections share it."""
 
     def __init__(self, ask: Ask, settings: Settings) -> None:
         self._ask = ask
@@ -110,7 +110,7 @@ class Store:
             self._schedule()
 
     def has_timed_out(self, began: float, replies: list[Reply]) -> bool:
-        """Return whether the cluster has failed steps, and has kept them waiting for that."""
+        """Return whether steps have failed only after a long wait for the cluster."""
         is_late = runtime.monotonic() - began > LATE_SHARE * self.timeout_s
         return is_late and any(type(reply) is ClusterError for reply in replies)
 

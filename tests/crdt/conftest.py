@@ -13,9 +13,9 @@ def copies():
     return Copies()
 
 
-@pytest.fixture(params=["folds", "small changes"])
+@pytest.fixture(params=["compactions", "small changes"])
 def either_way(request, monkeypatch):
-    """Run a test with every change written as a fold, and again with none."""
-    compactions = request.param == "folds"
+    """Run a test with every change written as a compaction, and again with none."""
+    compactions = request.param == "compactions"
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 if compactions else 1 << 30)
     monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if compactions else -1)

@@ -28,7 +28,7 @@ from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
 from dynamo_ray.crdt.payloads import shared_contents
 
-KEY, SEAL = b"key", bytes(CLOCK_AT)
+KEY, MAC = b"key", bytes(CLOCK_AT)
 NODES = range(3)
 GET = "get"
 
@@ -110,7 +110,7 @@ class Copies:
 
     def get(self, *nodes):
         held = [self.states[node] for node in nodes if self.states[node]]
-        return Found(visible_state(merge_all(held), 0) if held else None, SEAL, False)
+        return Found(visible_state(merge_all(held), 0) if held else None, MAC, False)
 
     def shows(self, *nodes):
         return shared_contents(self.get(*nodes).value)
@@ -125,7 +125,7 @@ class Copies:
         """Mint `put` at `node`, as Replica does. Return the put's result, and its delta if new."""
         held, dots = self.states[node], self._dots[node]
         if held and (earlier := version.dot_of(held, put.put_id) or mark_in(held, put.put_id)):
-            return Written(SEAL + retry_context(held, earlier, put.context)), None
+            return Written(MAC + retry_context(held, earlier, put.context)), None
         dot = dots.next_dot(KEY, held)
         body = VersionBody(version.Kind.VALUE, 1, 0, put.put_id, put.payload)
         state, delta, _ = mint(held, dot, put.context, body)
@@ -134,7 +134,7 @@ class Copies:
             state, delta = with_mark(state, mark), with_mark(delta, mark)
         self.states[node] = state
         dots.on_minted(KEY, dot, state, True)
-        return Written(SEAL + version.clock_of(delta)), delta
+        return Written(MAC + version.clock_of(delta)), delta
 
     def receive(self, node, state):
         if state is not None:

@@ -81,7 +81,7 @@ async def test_each_caller_gets_its_own_result(cluster, client):
 
 @on_cluster(value_bytes=2000)
 async def test_bad_item_fails_only_its_caller(cluster, client):
-    cart = client.shared_set("cart", ttl_s=100)  # every change folds, and so meets the limit
+    cart = client.shared_set("cart", ttl_s=100)  # every change compacts, and so meets the limit
     await cart.add("a" * 1200)
     found = await outcomes(*map(cart.add, [1, 2, 0.5, "b" * 1200, "c" * 3000, 2**64, 3]))
     errors = [WrongTypeError, ValueTooLargeError, ValueTooLargeError, BadRequestError]
@@ -150,7 +150,7 @@ async def test_each_caller_has_its_own_timeout_and_a_truthful_error(cluster, cli
 
 
 @on_cluster()
-async def test_batch_has_the_time_of_its_most_patient_caller(cluster, client):
+async def test_batch_has_the_longest_timeout_of_its_callers(cluster, client):
     carts = [client.with_options(timeout_s=s).shared_set("cart") for s in (9, 0.3, 9)]
     first, hasty, patient = await started(*(cart.add(at) for at, cart in enumerate(carts)))
     await first

@@ -85,7 +85,7 @@ def test_batches_have_the_effect_of_the_order_of_arrival_however_they_end(change
     assert held == in_order and not schedule
 
 
-def test_additions_pass_removals_of_other_items_but_not_of_their_own():
+def test_additions_overtake_removals_of_other_items_but_not_of_the_same():
     schedule = Schedule(max_bytes=100)
     changes = [discard("a"), add("b"), add("c"), discard("x"), add("d"), add("x"), add("e")]
     assert [schedule.add(one) for one in changes] == [True, True] + [False] * 5

@@ -1,4 +1,4 @@
-"""Exact cases for the names of entries, and for each rule of a fold."""
+"""Exact cases for the names of entries, and for each rule of a compaction."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def hidden_at(copies, node):
     ],
     ids=["first dot", "later dot", "with a mark", "minted twice", "mark alone", "empty"],
 )
-def test_reserved_dot_is_a_dot_of_the_put_and_never_a_mark(written, dot):
+def test_reserved_dot_is_the_puts_own_and_never_a_duplicate_marker(written, dot):
     assert reserved_dot(written) == dot
 
 
-def test_reservation_that_is_recognised_by_its_mark_alone_is_made_again(copies):
+def test_reservation_of_ids_is_repeated_if_its_retry_returns_no_dot(copies):
     call = Call(copies.set.add("milk"))
     first = call.request
     copies.mint(first, 0, again=True)
@@ -68,7 +68,7 @@ def test_reservation_that_is_recognised_by_its_mark_alone_is_made_again(copies):
 
 
 @pytest.mark.parametrize("seen", [0, 1], ids=["first version read", "second version read"])
-def test_addition_that_was_minted_twice_stays_removed(copies, either_way, seen):
+def test_addition_that_two_nodes_each_applied_stays_removed(copies, either_way, seen):
     call = Call(copies.set.add("milk"))
     while call.request is not None:
         put = copies.step(call, 0)
@@ -80,7 +80,7 @@ def test_addition_that_was_minted_twice_stays_removed(copies, either_way, seen):
     assert copies.shows(2) == set()
 
 
-def test_reservation_that_was_minted_twice_names_the_entries_once(copies, either_way):
+def test_entries_get_one_id_even_if_two_nodes_applied_the_reservation(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.mint(call.request, 0)
     call.answer(copies.mint(call.request, 1, again=True)[0])
@@ -92,7 +92,7 @@ def test_reservation_that_was_minted_twice_names_the_entries_once(copies, either
 # ---- reservations stay unseen
 
 
-def test_addition_survives_a_fold_that_replaced_its_reservation(copies, either_way):
+def test_addition_survives_a_compaction_that_replaced_its_reservation(copies, either_way):
     call = Call(copies.set.add("milk"))
     copies.step(call, 0)
     compact_at(copies, 0)
@@ -100,7 +100,7 @@ def test_addition_survives_a_fold_that_replaced_its_reservation(copies, either_w
     assert copies.shows(0, 1) == {"milk"}
 
 
-def test_addition_survives_a_fold_that_read_its_reservation_as_hidden(copies):
+def test_addition_survives_a_compaction_that_read_its_reservation_as_hidden(copies):
     call = Call(copies.set.add("milk"))
     reservation = copies.step(call, 0)
     copies.mint(reservation, 1, again=True)
@@ -127,7 +127,7 @@ def test_addition_survives_the_pruning_of_its_reservations_writer(copies, either
     assert copies.shows(1) == {"milk"}
 
 
-def test_other_dots_count_as_seen_so_that_a_writer_has_one_span(copies, either_way):
+def test_compaction_keeps_one_range_of_seen_ids_per_writer(copies, either_way):
     for item in range(20):
         copies.run(copies.set.add(item))
         copies.run(copies.set.discard(item))
@@ -176,7 +176,7 @@ def pruned_with_an_item(copies):
     return writer
 
 
-def test_pruned_writer_keeps_its_entries(copies):
+def test_entries_stay_when_their_writer_is_pruned_from_the_clock(copies):
     pruned_with_an_item(copies)
     compact_at(copies, 0)
     assert copies.shows(0) == {"milk"}
@@ -239,7 +239,7 @@ def test_value_does_not_grow_with_restarts_if_the_clock_is_pruned(copies):
     assert copies.shows(0) == {"kept"}
 
 
-def test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back(copies):
+def test_known_limit_compacting_a_read_from_before_clock_pruning_brings_an_item_back(copies):
     """The call has to pause between its get and its put until the clock has been pruned."""
     copies.run(copies.set.update(["milk", "eggs"]))
     paused = Call(copies.set.discard("eggs"))
@@ -252,7 +252,7 @@ def test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back(copies
     assert copies.shows(0) == {"milk"}
 
 
-def test_limit_backup_from_before_the_pruning_brings_an_item_back(copies):
+def test_known_limit_backup_from_before_clock_pruning_brings_an_item_back(copies):
     copies.run(copies.set.add("milk"))
     backup = copies.states[0]
     copies.restart(0)
@@ -294,7 +294,7 @@ def test_flag_that_is_set_again_and_again_stays_small(copies):
     assert copies.shows(0) is False
 
 
-def test_few_repeats_are_not_thinned(copies):
+def test_compaction_keeps_duplicate_additions_if_they_are_few(copies):
     for _ in range(3):
         copies.run(copies.set.update(range(compaction.SPARE_REPEATS)))
     state = version.decode(copies.states[0])
@@ -302,7 +302,7 @@ def test_few_repeats_are_not_thinned(copies):
     assert len(list(compacted.entries())) == 3 * compaction.SPARE_REPEATS
 
 
-def test_removal_removes_the_repeats_that_a_fold_would_thin_out(copies, either_way):
+def test_removal_covers_duplicate_additions_that_compaction_would_drop(copies, either_way):
     for _ in range(4):
         copies.run(copies.set.update(range(1000)))
     copies.run(copies.set.discard(5))
@@ -310,7 +310,7 @@ def test_removal_removes_the_repeats_that_a_fold_would_thin_out(copies, either_w
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_thinning_keeps_the_addition_that_came_after_a_removal(copies, restarts):
+def test_dropping_duplicates_keeps_the_addition_that_came_after_a_removal(copies, restarts):
     items = range(300)
     for _ in range(3):
         copies.run(copies.set.update(items))
@@ -325,7 +325,7 @@ def test_thinning_keeps_the_addition_that_came_after_a_removal(copies, restarts)
 
 
 @pytest.mark.parametrize(("early", "late"), [(0, 1), (1, 0)])
-def test_thinning_keeps_the_newest_addition_of_each_node(copies, early, late):
+def test_dropping_duplicates_keeps_the_newest_addition_of_each_node(copies, early, late):
     items = range(300)
     for _ in range(3):
         copies.run(copies.set.update(items), early)

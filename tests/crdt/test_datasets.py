@@ -1,4 +1,4 @@
-"""Tests of shared values in datasets, and of how reads fold their siblings."""
+"""Tests of shared values in datasets, and of how reads compact their siblings."""
 
 from __future__ import annotations
 
@@ -86,11 +86,11 @@ def test_written_rows_are_working_shared_values(cluster, client, tmp_path):
     assert client.shared_set("good/cart").read() == CART
 
 
-def test_row_of_a_folded_value_says_nothing_about_its_keys_clock(cluster, client):
-    client.shared_set("folded").update("ab")
-    client.shared_set("folded").discard("a")
-    [stored] = client.get("folded").values
-    [(_, row)] = rows_of(cluster, "folded")
+def test_row_of_a_compacted_value_says_nothing_about_its_keys_clock(cluster, client):
+    client.shared_set("compacted").update("ab")
+    client.shared_set("compacted").discard("a")
+    [stored] = client.get("compacted").values
+    [(_, row)] = rows_of(cluster, "compacted")
     assert decode(stored).clock_writers and not decode(row).clock_writers
 
 

@@ -57,7 +57,7 @@ def test_assignment_wins_over_a_removal_that_has_not_read_it(copies, either_way)
 
 
 def shown_after(changes, monkeypatch):
-    """Return what the small changes show in every order, having checked that folds agree."""
+    """Return what the small changes show in every order, having checked that compactions agree."""
     whole, small = Copies(), Copies()
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1)
     for change in changes(whole.dict):

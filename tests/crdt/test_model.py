@@ -31,7 +31,7 @@ class History:
         actions = self.begin, self.advance, self.arrive, self.copy, self.restart, self.prune
         for step in range(STEPS):
             self.rng.choices(actions, (5, 16, 2, 3, 1, 1))[0](step)
-            if not self.thins:  # a copy without the thinning fold may keep a name for longer
+            if not self.thins:  # a copy without the thinning compaction may keep a name for longer
                 self.check()
         while self.late:
             self.arrive(None)
@@ -84,7 +84,11 @@ class History:
         result = self.mint(put, events, first, again=False)
         if self.rng.random() < 0.4:
             kind = (
-                "reservation" if put.is_reservation else "fold" if put.is_compaction else "change"
+                "reservation"
+                if put.is_reservation
+                else "compaction"
+                if put.is_compaction
+                else "change"
             )
             kind = "notice" if put.is_notice else kind
             self.counts[f"{kind} minted twice"] += 1
@@ -124,7 +128,8 @@ class History:
 
     def prune(self, _):
         # Pruning waits until all messages have expired. Calls may outlast it, unless their read is
-        # outdated (test_limit_fold_of_a_read_from_before_the_pruning_brings_an_item_back).
+        # outdated
+        # (test_known_limit_compacting_a_read_from_before_clock_pruning_brings_an_item_back).
         self.late.clear()
         self.converge()
         current = self.copies.get(0)._state
@@ -176,13 +181,15 @@ def counting(function, name, counts):
 
 def test_every_copy_shows_what_an_observed_remove_set_says(monkeypatch, seeds):
     counts = run_histories(monkeypatch, range(2 * len(seeds)))
-    twice = [f"{kind} minted twice" for kind in ("reservation", "change", "fold")]
+    twice = [f"{kind} minted twice" for kind in ("reservation", "change", "compaction")]
     assert counts["notice minted twice"], counts
     for case in (*twice, "abandoned", "hidden", "pruned", "_forgettable"):
         assert counts[case] >= len(seeds) // 4, counts
 
 
-def test_thinning_loses_no_addition_that_began_after_the_last_removal(monkeypatch, seeds):
+def test_dropping_duplicates_loses_no_addition_that_began_after_the_last_removal(
+    monkeypatch, seeds
+):
     monkeypatch.setattr(compaction, "SPARE_REPEATS", 0)
     counts = run_histories(monkeypatch, range(2 * len(seeds)), thins=True)
     assert counts["_surplus_repeats"] >= len(seeds) // 4, counts
@@ -199,7 +206,7 @@ def forget_without_pruning(merged, values, in_clock):
         ("_forgettable", forget_without_pruning, "an item is back"),
     ],
 )
-def test_histories_notice_a_mistake_in_the_fold(monkeypatch, name, mistake, symptom):
+def test_random_histories_detect_a_bug_in_compaction(monkeypatch, name, mistake, symptom):
     monkeypatch.setattr(compaction, name, mistake)
     with pytest.raises(AssertionError, match=symptom):
         run_histories(monkeypatch, range(200))

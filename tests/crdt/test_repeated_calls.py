@@ -46,7 +46,7 @@ def test_removal_without_a_match_writes_nothing_to_a_large_value(copies):
     assert copies.states[0] == before
 
 
-def test_removal_without_a_match_succeeds_if_its_fold_is_too_large(copies):
+def test_removal_without_a_match_succeeds_if_its_compaction_is_too_large(copies):
     copies.run(copies.set.add("milk"))
     call = Call(copies.set.discard("absent"))
     copies.step(call, 0)

@@ -102,7 +102,7 @@ async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster,
 
 
 def slow_compactions(monkeypatch, seconds):
-    """Delay the put of each fold. Return the list of how many were under way as each one began."""
+    """Delay the put of each compaction. Return how many were under way as each one began."""
     _write_back, running, counts = AsyncClient._write_back, [], []
 
     async def delayed(*arguments):
@@ -133,7 +133,7 @@ LARGE = "x" * 2 * policy.SMALL_BYTES
 
 
 @on_cluster()
-async def test_one_of_twenty_adding_clients_folds_a_large_set(cluster, client, monkeypatch):
+async def test_one_of_twenty_adding_clients_compacts_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").add(LARGE)
     compactions = slow_compactions(
         monkeypatch, 3
@@ -144,7 +144,7 @@ async def test_one_of_twenty_adding_clients_folds_a_large_set(cluster, client, m
 
 
 @on_cluster()
-async def test_one_of_twenty_removing_clients_folds_a_large_set(cluster, client, monkeypatch):
+async def test_one_of_twenty_removing_clients_compacts_a_large_set(cluster, client, monkeypatch):
     await client.shared_set("set").update([LARGE, *range(160)])
     compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_set("set").discard(n), 8)
@@ -153,13 +153,13 @@ async def test_one_of_twenty_removing_clients_folds_a_large_set(cluster, client,
 
 
 @on_cluster()
-async def test_one_of_twenty_assigning_clients_folds_a_large_dict(cluster, client, monkeypatch):
+async def test_one_of_twenty_assigning_clients_compacts_a_large_dict(cluster, client, monkeypatch):
     await client.shared_dict("dict").update(large=LARGE)
     compactions = slow_compactions(monkeypatch, 0.1)
     await twenty_writers(cluster, lambda one, n: one.shared_dict("dict").update({str(n): n}), 8)
     assert set(compactions) == {1}
     assert len(await client.shared_dict("dict").read()) == 161
-    # The notices of the clients that did not fold have left no gaps between the names seen.
+    # The notices of the clients that did not compact have left no gaps between the names seen.
     await client.shared_dict("dict", ttl_s=1000).update(compacted=True)
     value = decode((await client.get("dict")).value)
     assert {len(part.seen) for part in value.parts.values()} == {1}
@@ -172,7 +172,7 @@ async def expiries_s(client, key):
 
 
 @on_cluster()
-async def test_twenty_clients_share_the_folds_that_renew_a_lifetime(cluster, client, monkeypatch):
+async def test_twenty_clients_share_the_compactions_that_renew_a_ttl(cluster, client, monkeypatch):
     await client.shared_set("set", ttl_s=8).update([LARGE, *range(-60, 0)])
     await asyncio.sleep(2)
     compactions = slow_compactions(monkeypatch, 0.1)
@@ -215,7 +215,7 @@ async def test_waiting_change_does_not_outlive_a_clear_that_it_saw(cluster, clie
 
 
 @on_cluster()
-async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(cluster, client):
+async def test_lifetime_is_renewed_in_time_after_a_client_died_while_compacting(cluster, client):
     for ttl_s in (1, 4):
         items = client.shared_set(key := f"set:{ttl_s}", ttl_s=ttl_s)
         await items.add(LARGE)
@@ -229,7 +229,9 @@ async def test_lifetime_is_renewed_in_time_after_a_client_died_while_folding(clu
 
 
 @on_cluster()
-async def test_change_does_not_rely_on_a_fold_without_a_receipt(cluster, client, monkeypatch):
+async def test_change_does_not_rely_on_another_clients_unconfirmed_compaction(
+    cluster, client, monkeypatch
+):
     items, other = client.shared_set("set", ttl_s=8), await cluster.connect()
     await items.add(LARGE)
     await other.put("set", compaction_notice(Kind.SET), CONCURRENT, ttl_s=8)
@@ -244,7 +246,7 @@ async def test_change_does_not_rely_on_a_fold_without_a_receipt(cluster, client,
 
 
 @on_cluster()
-async def test_change_that_is_written_but_not_renewed_has_an_unknown_outcome(cluster, client):
+async def test_change_whose_ttl_renewal_fails_has_an_unknown_outcome(cluster, client):
     items = client.shared_set("set", ttl_s=8)
     await items.add(LARGE)
     await client.put("set", compaction_notice(Kind.SET), CONCURRENT, ttl_s=8)
@@ -274,7 +276,7 @@ async def test_changes_that_are_too_large_only_together_keep_the_lifetime(cluste
 
 
 @on_cluster()
-async def test_additions_go_on_after_a_client_died_while_folding(cluster, client):
+async def test_additions_go_on_after_a_client_died_while_compacting(cluster, client):
     await client.shared_set("set").add(LARGE)
     await client.put("set", compaction_notice(Kind.SET), CONCURRENT)
     hasty = client.with_options(timeout_s=2).shared_set("set")
@@ -366,7 +368,7 @@ async def test_timeout_of_a_reservation_is_reported_as_no_change(cluster, client
 
 
 @on_cluster()
-async def test_addition_whose_fold_may_be_applied_is_not_reported_as_failed(
+async def test_addition_whose_compaction_may_be_applied_is_not_reported_as_failed(
     cluster, client, monkeypatch
 ):
     async def refuse(*_, **__):

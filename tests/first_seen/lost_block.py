@@ -22,23 +22,23 @@ MEMORY = {"object_store_memory": 100 * 2**20}
 
 @ray.remote(num_cpus=2)
 class Placeholder:
-    """Takes the head's CPUs, so that the keys are claimed on another Ray node."""
+    """Takes the head's CPUs, so that the keys are added on another Ray node."""
 
     def ready(self):
         pass
 
 
 def count_rows(machines, store, folder):
-    claim = datasets.unseen_rows
+    add = datasets.unseen_rows
 
     def add_and_note(*arguments):
-        rows = claim(*arguments)
-        with open(f"{folder}/claims", "a") as claims:
-            claims.write("+")
+        rows = add(*arguments)
+        with open(f"{folder}/additions", "a") as additions:
+            additions.write("+")
         return rows
 
-    def claims():
-        with open(f"{folder}/claims", "a+") as file:
+    def additions():
+        with open(f"{folder}/additions", "a+") as file:
             return file.tell()
 
     datasets.unseen_rows = add_and_note
@@ -48,14 +48,14 @@ def count_rows(machines, store, folder):
     doomed = machines.add_node(num_cpus=2, **MEMORY)
     waiting = rows.map_batches(lambda rows: rows, batch_format="pyarrow", resources={"late": 1})
     result = ThreadPoolExecutor(1).submit(waiting.materialize)
-    while not (claims() or result.done()):
+    while not (additions() or result.done()):
         time.sleep(0.2)
-    time.sleep(3)  # for the claiming task to end
-    before = claims()
+    time.sleep(3)  # for the adding task to end
+    before = additions()
     machines.remove_node(doomed)
     machines.add_node(num_cpus=2, resources={"late": 1}, **MEMORY)
     count = result.result().count()
-    assert claims() > before, "no block was rebuilt"
+    assert additions() > before, "no block was rebuilt"
     return count
 
 

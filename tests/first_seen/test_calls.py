@@ -71,7 +71,7 @@ def test_first_occurrence_of_each_key_is_true_in_order(tmp_path):
     "keys",
     ["abc", bytearray(2), 7, ["a", None], [1.0], [True], {"url": ["a"]}, pa.table({"url": ["a"]})],
 )
-def test_invalid_keys_are_refused_before_any_is_claimed(keys):
+def test_invalid_keys_are_refused_before_any_is_added(keys):
     with pytest.raises(WrongTypeError):
         first_seen.prepare_call(keys, "default", None)
 
@@ -111,7 +111,7 @@ def test_keys_stay_seen_after_all_members_were_killed(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["times out", "is cancelled"])
-def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, monkeypatch, how):
+def test_repetition_of_a_failed_call_gets_the_keys_that_it_added(tmp_path, monkeypatch, how):
     async def lose_the_reply(*arguments):
         await ask_channel(*arguments)
         await asyncio.sleep(0.2)
@@ -134,7 +134,7 @@ def test_repetition_of_a_failed_call_gets_the_keys_that_it_claimed(tmp_path, mon
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_loss_of_a_majority_around_a_claim_is_an_unknown_outcome(tmp_path, monkeypatch, when):
+def test_loss_of_a_majority_while_keys_are_added_is_an_unknown_outcome(tmp_path, monkeypatch, when):
     async def scenario(cluster, exact):
         async def kill_two_nodes(*arguments):
             monkeypatch.undo()
@@ -196,7 +196,7 @@ def test_calls_that_create_a_set_at_once_share_it(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
-def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatch):
+def test_key_that_could_not_be_stored_is_not_reported_as_new(tmp_path, monkeypatch):
     def refuse_writes(server):
         def ask(message, expires, answer):
             failure = Failure(0, Code.NO_MEMORY, 2, 0)
@@ -218,7 +218,7 @@ def test_key_whose_claim_could_not_be_stored_is_not_granted(tmp_path, monkeypatc
     on_cluster(tmp_path, scenario)
 
 
-def test_stored_claim_is_not_reported_as_refused_by_a_full_cluster(tmp_path, monkeypatch):
+def test_stored_keys_are_not_reported_as_refused_by_a_full_cluster(tmp_path, monkeypatch):
     def refuse_first_record(server, refused):
         def ask(message, expires, answer):
             if message.values[0] is None or not message.keys[0].endswith(CHECKSUM) or refused:
@@ -308,7 +308,7 @@ def test_coordinators_of_an_earlier_release_are_named_as_the_cause(tmp_path, mon
 @pytest.mark.parametrize(
     "fields", [("log", 1, bytes(24), b""), (b"", 1, b"", b""), (b"", 1, bytes(24), bytes(17))]
 )
-def test_malformed_claim_is_rejected(fields):
+def test_malformed_request_is_rejected(fields):
     with pytest.raises(encoding.BadMessageError, match="first_seen is malformed"):
         encoding.from_fields(AddKeys.KIND, fields)
 

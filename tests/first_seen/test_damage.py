@@ -32,7 +32,7 @@ def drop_caches(cluster):
 
 
 async def filled(exact, name="default"):
-    """Claim KEYS one by one, and return the new keys of the store with their values."""
+    """Add KEYS one by one, and return the new keys of the store with their values."""
     before = await stored_keys(exact)
     for key in KEYS:
         await exact.first_seen([key], name=name)
@@ -99,7 +99,7 @@ def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_p
     on_cluster(tmp_path, scenario)
 
 
-def test_no_key_is_granted_before_the_seal_covers_it(tmp_path):
+def test_no_key_is_reported_as_new_before_the_stored_checksum_covers_it(tmp_path):
     async def scenario(cluster, exact):
         async def entry(key):
             await exact.first_seen([key])
@@ -132,7 +132,7 @@ def test_gap_in_a_log_of_an_earlier_release_is_reported(tmp_path, numbers):
     on_cluster(tmp_path, scenario)
 
 
-def test_log_of_an_earlier_release_is_sealed_by_its_next_call(tmp_path):
+def test_log_of_an_earlier_release_gets_a_checksum_at_its_next_call(tmp_path):
     async def scenario(cluster, exact):
         log = await log_of_an_earlier_release(exact, range(3))
         assert await exact.first_seen([2]) == [False]
@@ -146,7 +146,7 @@ def test_log_of_an_earlier_release_is_sealed_by_its_next_call(tmp_path):
 def test_rolled_back_set_goes_on_with_a_warning_and_is_protected_again(tmp_path, monkeypatch):
     async def scenario(cluster, exact):
         (id_key, id_), *_, (last, _), _ = (await filled(exact)).items()
-        await exact.delete(last)  # as in a backup that read it before the seal
+        await exact.delete(last)  # as in a backup that read it before the checksum record
         for _ in range(5):
             await exact.put(id_key, id_)
         with pytest.warns(RuntimeWarning, match="lacks some claims since a restore"):
@@ -160,7 +160,7 @@ def test_rolled_back_set_goes_on_with_a_warning_and_is_protected_again(tmp_path,
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_interrupted_forgetting_is_no_damage(tmp_path, step):
+def test_interrupted_forget_seen_is_not_reported_as_damage(tmp_path, step):
     async def scenario(cluster, exact):
         def counted(write):
             async def run(*arguments, **options):
@@ -184,7 +184,7 @@ def test_interrupted_forgetting_is_no_damage(tmp_path, step):
     on_cluster(tmp_path, scenario)
 
 
-def test_forgetting_during_calls_is_no_damage(tmp_path):
+def test_forget_seen_during_calls_is_not_reported_as_damage(tmp_path):
     async def scenario(cluster, exact):
         async def work(one):
             for number in range(12):
@@ -201,7 +201,7 @@ def test_forgetting_during_calls_is_no_damage(tmp_path):
 
 
 @pytest.mark.parametrize("reads", range(1, 5))
-def test_set_that_is_made_and_forgotten_while_a_call_looks_is_no_damage(tmp_path, reads):
+def test_set_created_and_deleted_during_a_call_is_not_reported_as_damaged(tmp_path, reads):
     async def scenario(cluster, exact):
         async def get(*arguments, **options):
             found, count = await other.get(*arguments, **options), next(counts)

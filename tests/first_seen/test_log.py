@@ -8,11 +8,11 @@ from hashlib import blake2b
 
 import pytest
 
-from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.first_seen.logic import cache, log, segments
 from dynamo_ray.first_seen.logic.callers import caller, named_caller
 from dynamo_ray.first_seen.logic.index import RECORD_BYTES, KeyIndex
-from dynamo_ray.first_seen.logic.log import Append, Read, SeenLog
+from dynamo_ray.first_seen.logic.log import Append, Read, Reply, SeenLog
 from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Entry
 
@@ -73,7 +73,7 @@ def test_index_behaves_like_a_dict_and_keeps_its_buckets_short():
     assert max(map(len, index._buckets)) < 130 * RECORD_BYTES
 
 
-def test_claims_that_wait_together_share_a_segment_and_a_key_goes_to_the_first():
+def test_requests_that_wait_together_share_a_segment_and_a_key_goes_to_the_first():
     machine, stored = SeenLog(2**20), {}
     machine.on_add_keys("a", entry(b"a", [1, 2]), 1)
     machine.on_add_keys("b", entry(b"b", [2, 3]), 1)
@@ -185,7 +185,7 @@ def test_long_log_is_loaded_in_bounded_steps_while_callers_are_told_to_ask_again
     assert machine.on_appended(True) == [Reply("late", KeysAdded(b"\0\1"))]
 
 
-def test_claim_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():
+def test_request_that_cannot_be_served_in_time_is_not_told_that_the_log_is_loading():
     machine = SeenLog(2**20)
     machine.on_add_keys("a", entry(b"a", [1]), 1)
     machine.advance(0)
@@ -206,7 +206,7 @@ def test_full_set_refuses_new_keys_and_still_answers_for_known_ones(monkeypatch)
     assert ask(machine, stored, b"b", [1]) == [0]
 
 
-def test_queue_of_claims_is_bounded():
+def test_queue_of_requests_is_bounded():
     machine = SeenLog(2**20)
     refused = [machine.on_add_keys(n, entry(b"a", [n]), 1) for n in range(log.MAX_WAITING + 1)]
     assert not any(refused[:-1]) and refused[-1] == [Reply(log.MAX_WAITING, log.BUSY)]

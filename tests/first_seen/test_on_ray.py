@@ -34,7 +34,7 @@ def test_task_that_is_run_again_gets_its_keys_again(cluster, tmp_path):
         assert ray.get(work.remote(client), timeout=120) == [[False, False], [False, False]]
 
 
-def test_thread_that_ray_does_not_know_is_warned_unless_it_names_its_calls(cluster):
+def test_thread_that_ray_does_not_know_is_warned_unless_it_passes_a_call_id(cluster):
     @ray.remote
     def work(client, call_id):
         with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as thread:
@@ -48,7 +48,7 @@ def test_thread_that_ray_does_not_know_is_warned_unless_it_names_its_calls(clust
 
 
 @pytest.mark.slow
-def test_dataset_loses_no_row_if_a_worker_dies_after_claiming_it(cluster, tmp_path):
+def test_dataset_loses_no_row_if_a_worker_dies_after_adding_its_key(cluster, tmp_path):
     pytest.importorskip("pandas", reason="the extra `data` is not installed")
     import ray.data
 
@@ -179,7 +179,7 @@ def test_two_jobs_share_out_the_keys_and_a_job_with_an_id_can_be_repeated(cluste
 
 
 @pytest.mark.slow
-def test_drop_seen_refuses_unusable_keys_before_it_claims_any(cluster, data):
+def test_drop_seen_refuses_unusable_keys_before_it_adds_any(cluster, data):
     pages = data.from_items([{"url": "/a"}, {"url": None}])
     with pytest.raises(dynamo_ray.BadRequestError, match="no column 'link'; it has url"):
         dynamo_ray.drop_seen(pages, cluster.name, column="link")

@@ -60,7 +60,7 @@ def test_only_a_later_attempt_or_another_worker_is_a_rerun(caller_in):
         ({"function": "ray.data._internal.map_operator._map_task"}, "use dynamo_ray.drop_seen"),
     ],
 )
-def test_call_that_cannot_know_says_so_unless_it_has_an_id(caller_in, where, reason):
+def test_call_that_cannot_detect_a_rerun_warns_unless_it_has_a_call_id(caller_in, where, reason):
     with pytest.warns(RuntimeWarning, match=reason):
         caller_in(**where)
     with pytest.warns(RuntimeWarning, match=reason):

@@ -44,7 +44,7 @@ async def answered_by_another_run(saver, graph, message=None):
 @pytest.mark.parametrize("second", ["A", "B"], ids=["same answer", "other answer"])
 @pytest.mark.parametrize("is_nested", [False, True], ids=["node", "subgraph"])
 @pytest.mark.parametrize("is_addressed", [False, True], ids=["latest", "by checkpoint id"])
-def test_answer_by_id_does_not_pass_an_open_answer_on_to_the_next_question(
+def test_resuming_by_id_does_not_pass_another_runs_answer_to_the_next_interrupt(
     in_virtual_time, second, is_nested, is_addressed
 ):
     async def scenario(saver):
@@ -75,7 +75,9 @@ def test_run_that_writes_only_at_its_end_never_uses_the_answer_of_another(in_vir
 
 
 @pytest.mark.parametrize("is_replaced", [False, True], ids=["finished", "replaced by id"])
-def test_open_answer_to_a_later_question_can_be_finished_or_replaced(in_virtual_time, is_replaced):
+def test_unfinished_answer_to_a_later_interrupt_can_be_continued_or_replaced(
+    in_virtual_time, is_replaced
+):
     async def scenario(saver):
         graph = chain(saver, ask_twice)
         await graph.ainvoke({"log": []}, on())
@@ -88,7 +90,7 @@ def test_open_answer_to_a_later_question_can_be_finished_or_replaced(in_virtual_
 
 @pytest.mark.parametrize("pid", [os.getpid(), 0], ids=["same process", "other process"])
 @pytest.mark.parametrize("later_s", [0, 10])
-def test_answer_stays_open_while_its_node_runs_a_subgraph(
+def test_answer_to_an_interrupt_stays_in_use_while_its_node_runs_a_subgraph(
     in_virtual_time, monkeypatch, pid, later_s
 ):
     async def scenario(saver):
@@ -167,7 +169,7 @@ def test_turn_ends_only_after_the_writes_of_a_stream_that_was_left(in_virtual_ti
     in_virtual_time(scenario)
 
 
-def test_refused_outsider_does_not_keep_a_turn_from_waiting_for_its_writes(in_virtual_time):
+def test_turn_waits_for_its_own_writes_even_after_another_run_was_refused(in_virtual_time):
     async def scenario(saver):
         async def meet_an_outsider(state):
             outsider = chain(saver, logs("x")).ainvoke({"log": []}, on())
@@ -211,7 +213,7 @@ def test_runs_that_share_a_control_do_not_share_their_subgraphs(in_virtual_time)
     in_virtual_time(scenario)
 
 
-def test_helper_does_not_join_a_run_with_which_its_caller_only_shares_a_control(in_virtual_time):
+def test_nested_graph_does_not_join_another_run_with_the_same_control_object(in_virtual_time):
     async def scenario(saver):
         async def wait(state):
             await asyncio.sleep(2)
@@ -243,7 +245,7 @@ def test_turn_excludes_others_after_its_thread_has_expired(in_virtual_time):
     in_virtual_time(scenario, ttl_s=1)
 
 
-def test_mistaken_turns_say_what_is_wrong(in_virtual_time):
+def test_misuse_of_saver_turn_is_explained(in_virtual_time):
     async def scenario(saver):
         with pytest.raises(BadRequestError, match="pass the config's thread_id"):
             saver.turn(on())

@@ -59,7 +59,7 @@ DELETED = Head("t", "other values", "other pages")
         (EMPTY, grown(acquired(DELETED, "rival"), checkpoint("a")), Refusal.CONTINUED),
     ],
 )
-def test_run_may_claim_only_the_thread_that_it_has_read(seen, head, expected):
+def test_run_may_acquire_a_thread_only_if_it_is_unchanged_since_the_read(seen, head, expected):
     assert refusal(head, "me", position_of(seen), has_acquired=False) is expected
 
 
@@ -77,7 +77,7 @@ def test_caller_that_has_read_nothing_is_not_refused():
     assert refusal(READ, "me", None, False) is None
 
 
-def test_claim_cancels_staging_and_keeps_the_lifetime_of_an_existing_thread():
+def test_acquiring_a_thread_cancels_a_pending_rewrite_and_keeps_its_ttl():
     head = admission.acquire(READ._replace(staging_area="s", ttl_s=5), "me", "", 9)
     assert (head.staging_area, head.ttl_s) == ("", 5)
     assert admission.acquire(EMPTY, "me", "", 9).ttl_s == 9
@@ -87,7 +87,7 @@ def write(channel, epoch, task_id="task", slot=0, path=""):
     return Write(path, task_id, slot, channel, ("", b"%d" % epoch), epoch)
 
 
-def test_first_write_to_a_slot_stays_except_in_special_channels():
+def test_first_write_per_task_and_index_wins_except_in_special_channels():
     log = [write("x", 1), write("__error__", 1, slot=-1), write("x", 2)]
     log += [write("__error__", 2, slot=-1), write("x", 2, "a", path="~")]
     assert admission.effective_writes(log) == [log[3], log[0], log[4]]
@@ -146,7 +146,7 @@ def piece(epoch, number, area="values"):
     return KEYS.pieces(area, BlobRef(epoch, number, 1))[0]
 
 
-def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
+def test_garbage_collection_spares_what_is_referenced_or_about_to_be_committed():
     head = EMPTY._replace(epoch=2, value_count=2, staging_area="staged")
     entries = [writes("a", BlobRef(1, 0, 1)), checkpoint("a", channels={"x": BlobRef(2, 0, 1)})]
     pages = {
@@ -160,7 +160,7 @@ def test_sweep_spares_what_is_referenced_staged_or_about_to_be_committed():
     assert garbage.unreferenced_keys(spared + doomed, head, entries, KEYS) == doomed
 
 
-def test_only_uncommitted_pieces_of_ended_epochs_are_abandoned():
+def test_only_uncommitted_large_values_of_ended_runs_count_as_abandoned():
     head = EMPTY._replace(epoch=5, writer="me", value_count=2, has_large_values=True)
     head = acquired(head, "next")
     listed = [piece(4, 9), piece(5, 1), piece(5, 2), piece(5, 3), piece(6, 0), piece(7, 0)]

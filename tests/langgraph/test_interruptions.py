@@ -70,8 +70,8 @@ OPERATIONS = {
     "delete_for_runs": lambda saver: saver.adelete_for_runs(["first"]),
     "copy_thread": lambda saver: saver.acopy_thread("t", "u"),
 }
-# This sweeps without changing the head, so a run does not notice it.
-RIVALS = OPERATIONS | {"sweep": lambda saver: saver.adelete_for_runs(["no such run"])}
+# This collects garbage without changing the head, so a run does not notice it.
+RIVALS = OPERATIONS | {"gc": lambda saver: saver.adelete_for_runs(["no such run"])}
 
 
 async def both_threads(saver):
@@ -175,7 +175,7 @@ def test_operation_with_an_unknown_outcome_happens_once(name, arrives, tmp_path)
     ("slow", "fast"),
     [
         ("put", "prune"),
-        ("put", "sweep"),
+        ("put", "gc"),
         ("put", "delete_thread"),
         ("put", "put_writes"),
         ("prune", "put"),
@@ -204,7 +204,7 @@ def test_operation_that_is_overtaken_loses_nothing_and_leaves_nothing(slow, fast
                     await OPERATIONS[slow](overtaken)
                     expected = in_turn
                 except ThreadConflictError:
-                    assert fast not in ("prune", "sweep"), "a cleanup must not disturb a run"
+                    assert fast not in ("prune", "gc"), "a cleanup must not disturb a run"
                     expected = [alone]
                 if not fault.has_struck:
                     break

@@ -520,7 +520,9 @@ def test_snapshots_hold_plain_strings(saver):
         assert {type(value) for value in config["configurable"].values()} == {str}
 
 
-def test_two_updates_of_a_new_thread_do_not_both_succeed(saver):
+def test_two_updates_of_a_new_thread_do_not_both_succeed(saver, monkeypatch):
+    # One update may wait for the write of the other, which is held until both are writing.
+    monkeypatch.setattr("dynamo_ray.langgraph.activity.PATIENCE_S", 0.1)
     both, outcomes = threading.Barrier(2), []
 
     async def meet(name, args, send):
@@ -545,7 +547,7 @@ def test_two_updates_of_a_new_thread_do_not_both_succeed(saver):
 
 
 @pytest.mark.parametrize("size", [100, 9000])
-def test_change_in_place_is_never_stored(compare, size):
+def test_later_mutation_of_a_value_does_not_change_its_checkpoint(compare, size):
     class Notes(TypedDict):
         notes: list
         step: int
@@ -591,7 +593,9 @@ def test_metadata_takes_what_the_savers_for_sql_take(saver):
 
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("end", ["fails", "returns beside a question", "times out", "AnyIO"])
-def test_worker_that_outlives_its_node_has_runs_of_its_own(in_virtual_time, end, durability):
+def test_background_worker_that_outlives_its_graph_node_starts_separate_runs(
+    in_virtual_time, end, durability
+):
     async def scenario(saver):
         go, workers = asyncio.Event(), []
 

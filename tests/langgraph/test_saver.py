@@ -53,7 +53,7 @@ def kinds(requests):
 # ---- names
 
 
-def test_prefixes_are_apart_also_when_one_deletes(client):
+def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threads(client):
     prefix = new_prefix()
     savers = [DynamoRaySaver(client, prefix=prefix + end) for end in ("", "/head", "x")]
     for number, saver in enumerate(savers):

@@ -230,7 +230,7 @@ def test_turn_in_a_generator_covers_its_block_in_any_context(in_virtual_time, is
     in_virtual_time(scenario)
 
 
-def test_turn_is_kept_while_members_lack_renewals(in_virtual_time, monkeypatch):
+def test_turn_is_kept_on_a_cluster_too_old_for_the_renew_operation(in_virtual_time, monkeypatch):
     monkeypatch.setattr("dynamo_ray.server.node.server.FIRST_REVISION", Level.REDIS * REVISIONS)
 
     async def scenario(saver):

@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray.redis import store
 from dynamo_ray.redis.logic import budget
 from dynamo_ray.redis.lua import workers
-from dynamo_ray.redis.lua.messages import ScriptOutcome
+from dynamo_ray.redis.lua.messages import Exit
 from tests.redis.harness import Error, RedisClient, request, serving
 from tests.support.loopback import HOST, run
 
@@ -133,7 +133,7 @@ def capped(tmp_path_factory):
 @pytest.mark.parametrize(
     "name", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in REFUSED]
 )
-def test_input_is_refused_within_the_caps_while_ping_is_answered(capped, name):
+def test_costly_input_is_refused_in_bounded_memory_while_ping_is_answered(capped, name):
     reply = asyncio.run(capped.last_reply(REFUSED[name]))
     reply = reply[-1] if name == "replies of scripts" and isinstance(reply, list) else reply
     assert isinstance(reply, Error) and ("MiB" in reply or "CPU time" in reply), str(reply)[:200]
@@ -164,7 +164,7 @@ def test_transaction_over_its_time_says_whether_it_had_an_effect(tmp_path):
     run(scenario())
 
 
-def test_many_connections_cannot_add_up_their_time_in_one_turn(tmp_path, monkeypatch):
+def test_many_connections_together_cannot_block_the_event_loop(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "MAX_CPU_S", 0.4)
 
     async def scenario():
@@ -192,7 +192,9 @@ MEDIUM = {
 
 
 @pytest.mark.parametrize("name", MEDIUM)
-def test_work_of_a_few_ms_counts_toward_the_limit_of_a_turn(tmp_path, monkeypatch, name):
+def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
+    tmp_path, monkeypatch, name
+):
     monkeypatch.setattr(budget, "MAX_CPU_S", 0.05)
 
     async def scenario():
@@ -213,7 +215,7 @@ def test_work_of_a_few_ms_counts_toward_the_limit_of_a_turn(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("are_new", [True, False], ids=["backlog", "the same ones again"])
-def test_turn_lasts_until_all_connections_have_been_heard(tmp_path, are_new):
+def test_shared_time_limit_is_reset_only_after_all_connections_were_read(tmp_path, are_new):
     async def scenario():
         async with serving(tmp_path) as cluster:
             for _ in range(200):
@@ -230,7 +232,7 @@ def test_turn_lasts_until_all_connections_have_been_heard(tmp_path, are_new):
     run(scenario())
 
 
-def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
+def test_input_is_postponed_once_a_loop_iteration_has_used_its_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             clients = [await cluster.redis() for _ in range(20)]
@@ -245,10 +247,12 @@ def test_input_waits_for_a_later_turn_if_this_one_is_used_up(tmp_path):
 
 
 @pytest.mark.parametrize("keys", [1, 300])
-def test_round_trips_to_scripts_do_not_use_up_a_transaction(tmp_path, monkeypatch, keys):
+def test_round_trips_to_the_lua_process_do_not_exhaust_a_transactions_time_limit(
+    tmp_path, monkeypatch, keys
+):
     monkeypatch.setattr(budget, "MAX_CPU_S", 0.005)
     monkeypatch.setattr(budget, "MAX_ROUND_TRIPS_S", 0.05 if keys == 1 else 0.02)
-    done = [ScriptOutcome.DONE, 1, None, 140e-6]
+    done = [Exit.DONE, 1, None, 140e-6]
 
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -277,7 +281,7 @@ def test_commands_that_run_again_after_conflicts_are_charged_once(tmp_path, monk
     run(scenario())
 
 
-def test_values_that_wait_to_be_written_count(tmp_path, monkeypatch):
+def test_values_that_wait_to_be_written_count_toward_the_memory_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "CROWDED", [(500_000, 100_000)])
 
     async def scenario():

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.redis import store
+from dynamo_ray.redis.commands import script_cache, scripts
 from dynamo_ray.redis.commands.refusals import REASONS, WRONG_DATABASE
 from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.redis.plain_gets import MAX_GETS, keys_of_gets
@@ -270,7 +271,10 @@ def test_info_and_memory_show_what_redis_cli_asks_for(tmp_path, monkeypatch):
     run(scenario())
 
 
-def test_script_that_was_just_loaded_is_found_by_every_coordinator(tmp_path):
+def test_script_that_was_just_loaded_is_found_by_every_coordinator(tmp_path, monkeypatch):
+    for module in scripts, script_cache:
+        monkeypatch.setattr(module, "SHARED_S", 3)
+
     async def scenario():
         async with serving(tmp_path) as cluster:
             first, second = await cluster.redis("c1"), await cluster.redis("c2")
@@ -278,7 +282,7 @@ def test_script_that_was_just_loaded_is_found_by_every_coordinator(tmp_path):
             line = f"EVALSHA {digest.decode()} 1 n"
             assert await second.pipeline(line, "INCR n", line, "KEYS *") == [1, 2, 3, [b"n"]]
             assert (await second.pipeline("SCRIPT FLUSH", line))[1].code == "NOSCRIPT"
-            await asyncio.sleep(61)
+            await asyncio.sleep(4)
             assert (await second(line)).code == "NOSCRIPT"
 
     run(scenario())

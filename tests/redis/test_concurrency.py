@@ -46,7 +46,7 @@ def test_no_increment_is_lost_however_it_is_made(tmp_path):
 
 
 @pytest.mark.parametrize("command", ["EXPIRE n 100", "DEL n"])
-def test_expire_and_del_succeed_on_a_key_that_never_rests(tmp_path, command):
+def test_expire_and_del_succeed_on_a_key_that_is_written_constantly(tmp_path, command):
     async def count(redis):
         while True:
             await redis("INCR n")

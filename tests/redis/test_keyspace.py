@@ -125,17 +125,17 @@ def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(tmp_path,
     run(scenario())
 
 
-def test_wrong_estimate_of_one_owner_does_not_hide_a_key(tmp_path):
+def test_key_is_listed_although_one_replica_takes_it_for_expired(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
             await redis("SET k 1 EX 100")
             await asyncio.sleep(0.5)
             for server in cluster.nodes.values():
-                first_seen = server.node.exact.acceptor.ttl_started_at
-                ((place, right),) = first_seen.items()
-                first_seen[place] = Estimate(right[0], right[1] - 200_000)
+                started_at = server.node.exact.acceptor.ttl_started_at
+                ((place, right),) = started_at.items()
+                started_at[place] = Estimate(right[0], right[1] - 200_000)
                 assert await redis("KEYS *") == [b"k"]
-                first_seen[place] = right
+                started_at[place] = right
 
     run(scenario())

@@ -43,7 +43,7 @@ async def fill(client, prefix):
 
 
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
-def test_no_command_changes_or_lists_own_keys(tmp_path, monkeypatch, prefix):
+def test_no_command_changes_or_lists_internal_keys(tmp_path, monkeypatch, prefix):
     monkeypatch.setattr(store, "PAGE_KEYS", 2)
     lines = WRITES.replace("\n", " ").split("; ")
 
@@ -72,7 +72,7 @@ def test_no_command_changes_or_lists_own_keys(tmp_path, monkeypatch, prefix):
 
 
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
-def test_flush_leaves_large_items_and_those_with_long_names(tmp_path, prefix):
+def test_flush_spares_langgraph_items_that_are_large_or_have_long_names(tmp_path, prefix):
     items = {("docs",): {"text": "x" * 1_100_000}, ("n" * 1100,): {"tea": True}}
 
     async def scenario():
@@ -89,7 +89,7 @@ def test_flush_leaves_large_items_and_those_with_long_names(tmp_path, prefix):
 
 
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
-def test_leases_of_turns_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
+def test_langgraphs_locks_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
@@ -104,7 +104,7 @@ def test_leases_of_turns_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
     run(scenario())
 
 
-def test_write_of_an_own_key_cancels_its_command_or_transaction(tmp_path):
+def test_write_of_an_internal_key_cancels_its_command_or_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
@@ -135,7 +135,7 @@ SIMILAR = {
 }
 
 
-def test_keys_with_similar_names_are_ordinary(tmp_path, monkeypatch):
+def test_keys_that_only_resemble_internal_keys_are_not_protected(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "PAGE_KEYS", 2)
     keys = list(SIMILAR)
 

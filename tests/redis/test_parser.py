@@ -111,11 +111,11 @@ def test_damaged_input_gives_the_same_commands_and_error_in_any_chunks(is_authen
     ],
     ids=lambda one: repr(one)[:24],
 )
-def test_error(data, is_authenticated, error):
+def test_malformed_input_gives_its_protocol_error(data, is_authenticated, error):
     assert parse([b"ping\r\n" + data], is_authenticated) == [[b"ping"], error]
 
 
-def test_inline_quoting():
+def test_quotes_in_inline_commands_are_parsed():
     bare = b" a\t\x0b\x0c b\\n\x1c\x85\r"
     assert [*split_words(bare), b""] == split_words(bare + b' ""') == [b"a", b"b\\n\x1c\x85", b""]
     assert split_words(b' a  "\\n\\x41\\"" \'it\\\'s\' "" ') == [b"a", b'\nA"', b"it's", b""]

@@ -100,7 +100,7 @@ def test_conflict_runs_the_jobs_again_on_a_new_read():
     assert driver.replies(job) == [0]
 
 
-def test_many_increments_are_one_write_and_become_shortcuts_after_a_conflict():
+def test_batched_incrs_fall_back_to_atomic_adds_after_a_conflict():
     driver = Driver()
     for _ in range(10):
         driver.add("INCR a")
@@ -118,7 +118,7 @@ def test_delete_that_depends_on_the_value_is_conditional():
     assert operations(*driver.asks()) == [(Kind.DELETE, None, 8, 0)]
 
 
-def test_watch_sees_the_change_of_an_earlier_job_in_the_same_turn():
+def test_watch_sees_the_change_of_an_earlier_command_in_the_same_batch():
     driver = Driver()
     driver.add("APPEND a x")
     guarded = driver.add("SET a mine")
@@ -198,7 +198,7 @@ def test_bug_in_a_step_fails_only_its_job_and_without_effect():
     assert operations(write)[0][1] == b"vy" and driver.code(broken) == "ERR"
 
 
-def test_shortcut_that_an_owner_refuses_despite_a_value_falls_back_to_a_read():
+def test_atomic_operation_refused_for_an_existing_key_falls_back_to_a_read():
     driver = Driver()
     driver.add("EXPIRE a 5")
     driver.answer(*driver.asks(), (Outcome.REFUSED, 3, b"v"))  # a node of an earlier release
@@ -229,7 +229,7 @@ def test_request_waits_briefly_for_many_writers_that_were_just_answered(before, 
     assert [len(driver.asks()), len(driver.asks(0.002))] == [not waits, waits]
 
 
-def test_refusal_of_an_ordinary_id_does_not_set_the_adjusted_ids_back():
+def test_refused_operation_id_does_not_undo_the_clock_correction_for_other_keys():
     driver, times = Driver(), []
     for key, ahead_ms in (("a", 3_600_000), ("b", 100_000)):
         driver.add(f"INCR {key}")
@@ -244,7 +244,7 @@ def test_refusal_of_an_ordinary_id_does_not_set_the_adjusted_ids_back():
     assert WALL_MS + 3_600_000 < times[0] <= times[1]
 
 
-def test_ids_follow_a_system_clock_that_is_set_back():
+def test_operation_ids_follow_a_system_clock_that_is_set_back():
     driver = Driver()
     driver.add("SET a 1")
     (ahead,) = driver.scheduler.advance(0.0, WALL_MS + 3_600_000)

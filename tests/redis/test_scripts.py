@@ -14,7 +14,7 @@ import pytest
 
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.redis.commands import script_cache
-from dynamo_ray.redis.commands.scripts import ScriptCache
+from dynamo_ray.redis.commands.script_cache import ScriptCache
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.lua import runner, workers
@@ -82,7 +82,7 @@ def test_script_over_its_limits_is_stopped_without_effect(evaluate, source):
         "return redis.call('set', KEYS[1], {})",
     ],
 )
-def test_value_without_a_counterpart_gives_an_error(evaluate, source):
+def test_lua_value_that_cannot_be_converted_gives_an_error(evaluate, source):
     assert isinstance(evaluate(source), CommandError)
     assert evaluate("return 1") == 1
 
@@ -94,7 +94,7 @@ def test_scripts_that_share_a_budget_stop_once_it_is_spent(evaluate):
         assert str(evaluate(source, budget=budget)).startswith(runner.STOPPED)
 
 
-def test_garbage_of_earlier_scripts_does_not_count(evaluate):
+def test_garbage_of_earlier_scripts_does_not_count_toward_the_memory_limit(evaluate):
     source = "local t = {} for i = 1, 40 do t[i] = ('x'):rep(1000):rep(1000 + i) end return #t"
     assert [evaluate(source) for _ in range(3)] == [40] * 3
 
@@ -188,7 +188,7 @@ WITHOUT_ADDRESS_LIMIT = [
 ]
 
 
-def test_memory_is_limited_by_counting_alone():
+def test_script_memory_is_limited_even_without_the_kernels_limit():
     """As on macOS, which does not enforce RLIMIT_AS. The timer is off too."""
     program = """if True:
         import os, sys

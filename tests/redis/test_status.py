@@ -1,4 +1,4 @@
-"""Tests of how the Redis port appears in the status, the story, `top` and the metrics."""
+"""Tests of how the Redis port appears in the status, the summary, `top` and the metrics."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def screen_of(history: History) -> list[str]:
     return [" ".join(line.plain.split()) for line in lines]
 
 
-def test_story_and_top_show_urls_connections_and_rate() -> None:
+def test_summary_and_top_show_urls_connections_and_rate() -> None:
     history = history_of(with_redis(connections=3), STANDBY)
     assert summary_of(history).redis == RedisLoad(6379, ["redis://10.0.0.1:6379"], 3, 40.0)
     assert summary_json(history)["redis"]["rate"] == 40.0

@@ -3,13 +3,13 @@
 That commit wrote the files in `first_seen/`, with three nodes that were stopped gracefully. The
 files are never regenerated. They hold four sets:
 
-- `default`: one call claimed KEYS, and then the call `batch-1` named BATCH.
-- `crawl`: ten concurrent calls, `rows-0` to `rows-90`, each claimed ten of the numbers below 100.
-- `emptied`: `before` was claimed, the set was forgotten, and `after` was claimed.
-- `tasks`: attempt 0 of a task claimed `once` and `twice`, and attempt 2 took `twice` over.
+- `default`: one call added KEYS, and then the call `batch-1` named BATCH.
+- `crawl`: ten concurrent calls, `rows-0` to `rows-90`, each added ten of the numbers below 100.
+- `emptied`: `before` was added, the set was forgotten, and `after` was added.
+- `tasks`: attempt 0 of a task added `once` and `twice`, and attempt 2 took `twice` over.
 
-`sealed.json` holds the exact keys of a set with a seal, as commit b2d3b4d4 wrote them, with their
-values in hex: one call claimed `a` and 7, and then the call `batch-1` named `a` and `b`.
+`sealed.json` holds the exact keys of a set with a checksum record, as commit b2d3b4d4 wrote them,
+with their values in hex: one call added `a` and 7, and then the call `batch-1` named `a` and `b`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.first_seen import client as first_seen
-from dynamo_ray.first_seen.ray_task import Run
+from dynamo_ray.first_seen.ray_task import TaskRun
 from tests.first_seen.test_calls import on_cluster
 from tests.stored.test_exact import get_exact_when_available
 from tests.support.loopback import Loopback
@@ -51,9 +51,9 @@ async def check_repeated_calls_get_their_answers(exact: AsyncExactKeys) -> None:
 
 async def check_reruns_get_the_keys_of_earlier_attempts(exact: AsyncExactKeys) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(first_seen, "current_run", lambda: Run(b"task", 1))
+        patch.setattr(first_seen, "current_run", lambda: TaskRun(b"task", 1))
         assert await exact.first_seen(["once", "twice"], name="tasks") == [True, False]
-        patch.setattr(first_seen, "current_run", lambda: Run(b"task", 3))
+        patch.setattr(first_seen, "current_run", lambda: TaskRun(b"task", 3))
         assert await exact.first_seen(["once", "twice"], name="tasks") == [True, True]
 
 
@@ -64,7 +64,7 @@ async def check_new_keys_are_granted_once(exact: AsyncExactKeys) -> None:
         assert await exact.first_seen(["before"], name="emptied") == [is_new]
 
 
-def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> None:
+def test_stored_sets_keep_their_keys_and_accept_new_ones(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
     cluster = Loopback(stored.folder, nodes=3, coordinators=1)
@@ -83,7 +83,7 @@ def test_stored_sets_keep_their_claims_and_accept_new_ones(tmp_path: Path) -> No
     run(scenario())
 
 
-def test_stored_set_with_a_seal_keeps_its_claims_and_accepts_new_ones(tmp_path: Path) -> None:
+def test_stored_set_with_a_checksum_keeps_its_keys_and_accepts_new_ones(tmp_path: Path) -> None:
     async def scenario(cluster: Loopback, exact: AsyncExactKeys) -> None:
         stored = json.loads((FIXTURES / "sealed.json").read_text())
         await exact.put_many({key: bytes.fromhex(value) for key, value in stored.items()})

@@ -1,1 +1,1 @@
-"""The CRDT behind shared sets, dicts and flags: its merge, its edits, and folding of siblings."""
+"""The CRDT behind shared sets, dicts and flags: its merge, its edits, and sibling compaction."""

@@ -1,7 +1,7 @@
-"""Folding: merges all siblings of a shared value into one state that can replace them.
+"""Compaction: merges all siblings of a shared value into one state that can replace them.
 
-A fold also keeps the state small. It closes the gaps between the names that it has seen, forgets
-writer ids that no longer matter, and thins out repeated additions of the same entry.
+A compaction also keeps the state small. It closes the gaps between the names that it has seen,
+forgets writer ids that no longer matter, and thins out repeated additions of the same entry.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ def _writers_of(clock: Clock) -> frozenset[bytes]:
 
 
 def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[bytes]) -> set[bytes]:
-    """Return the writer ids whose names no copy of the key holds any more, or will ever hold."""
+    """Return the writer ids whose entries no replica holds any more, or will ever hold."""
     # The store prunes a key's clock only once all owners hold the same state, and no other copy
-    # exists (rule bounded-clocks). If that has happened since a sibling was folded, every other
+    # exists (rule bounded-clocks). If that has happened since a sibling was compacted, every other
     # copy includes that sibling's removals. A pruned writer id mints no more (rule new-lives).
     return {
         writer
@@ -54,7 +54,7 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
 
 
 def _surplus_repeats(value: Value) -> list[Name]:
-    """Return names to drop if most entries are repeats. Each entry keeps its newest from each node.
+    """Return the duplicate entries to drop if most are duplicates. Each node's newest stays.
 
     An addition reads nothing, so adding the same item again and again gives it ever more names.
     """

@@ -54,8 +54,8 @@ def subjects_of(entry: Entry) -> tuple[Hashable, ...]:
 def names_to_remove(edit: Edit, siblings: Iterable[Value]) -> dict[Name, Entry]:
     """Return the entries of any sibling that `edit` removes, even those that the merge lacks.
 
-    An entry may be missing from a fold only because it was thinned out, or because of a removal
-    that has reached fewer than W nodes. A small change cannot rely on either.
+    An entry may be missing from a compaction only because it was thinned out, or because of a
+    removal that has reached fewer than W nodes. A small change cannot rely on either.
     """
     found: dict[Name, Entry] = {}
     if edit.removes is not None:

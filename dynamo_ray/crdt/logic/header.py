@@ -2,7 +2,7 @@
 
     MAGIC (9 bytes) · u8 format = 1 · u8 kind · body (crdt/encoding.py)
 
-A reservation is a header without a body. A fold notice (policy.py) is an empty value.
+A reservation is a header without a body. A compaction notice (policy.py) is an empty value.
 """
 
 from __future__ import annotations

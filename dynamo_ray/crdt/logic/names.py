@@ -45,7 +45,7 @@ def reserved_dot(written: Clock, context: Clock = EMPTY) -> Dot | None:
     """Return the dot of a reservation, given the clock that its put returned.
 
     Every dot in that clock is the put's own, unless it is in the put's `context`. There is none if
-    a node recognised a retry of the put by its mark alone.
+    a node recognised a retry of the put only by its duplicate-put marker.
     """
     dots = [*written.beyond, *map(Dot._make, written.vector.items())]
     own = (dot for dot in dots if not is_mark(dot.writer) and not context.covers(dot))

@@ -1,16 +1,17 @@
-"""Decides when a change of a shared value is written as a small sibling, and when it folds.
+"""Decides when a change of a shared value is written as a small sibling, and when it compacts.
 
 Both ways give the same contents. A small sibling is cheap to write, but each makes reads and later
 puts of the key a little slower, and a key can have only `limits.siblings` of them.
 
-Concurrent folds each leave a copy of the whole value. So a client that wants to fold a large value
-first writes a *fold notice* and reads again, and only the writer of the earliest notice folds.
-Notices save work, but nothing depends on them: any number of folds may run at once.
+Concurrent compactions each leave a copy of the whole value. So a client that wants to compact a
+large value first writes a *compaction notice* and reads again, and only the writer of the earliest
+notice compacts. Notices save work, but nothing depends on them: any number of compactions may run
+at once.
 
-A change of a value with a lifetime is complete only when a fold has given all of the value the same
-expiry. While another client folds, it is written as a small sibling, and waits for a fold that has
-read it. A read may show a fold that has reached only one node, so it also waits for that fold's
-*receipt*, an empty value that the folder writes once W nodes have the fold.
+A change of a value with a lifetime is complete only when a compaction has given all of the value
+the same expiry. While another client compacts, it is written as a small sibling, and waits for a
+compaction that has read it. A read may show a compaction that has reached only one node, so it also
+waits for that compaction's *receipt*: an empty value, written once W nodes have the result.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ from dynamo_ray.crdt.logic.header import is_compaction_notice
 COMPACTION_PERIOD = 61
 COMPACTION_SIBLINGS = 64
 SMALL_BYTES = 4096
-# Additions fill the default number of siblings only while a fold is under way. So one that is
+# Additions fill the default number of siblings only while a compaction is under way. So one that is
 # refused first tries again after these pauses, which is much cheaper than a read.
 RETRY_PAUSES_S = 0.1, 0.2, 0.4, 0.8
-VOLUNTEERS = 1 / 8  # the share of such additions that then fold what came during that fold
-NOTICE_S = 10.0  # after this long, the writer of a fold notice is taken for dead
-STAGGER_S = 2.0  # the longest random wait before a fold for whose notice there is no room
+VOLUNTEERS = 1 / 8  # the share of such additions that then compact what came during that compaction
+NOTICE_S = 10.0  # after this long, the writer of a compaction notice is taken for dead
+STAGGER_S = 2.0  # the longest random wait before a compaction for whose notice there is no room
 RENEWAL_S = 3.0  # a change waits for another client's renewal at most one to two times this long
-POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client folds
+POLL_BYTES_PER_S = 3_000_000  # somewhat less than a client compacts
 
 
 def is_compaction_due(reserved: Dot) -> bool:
-    """Return whether the addition that reserved this dot should read and fold the siblings."""
+    """Return whether the addition that reserved this dot should read and compact the siblings."""
     return reserved.counter % COMPACTION_PERIOD == 0
 
 
 def should_compact(state: State) -> bool:
-    """Return whether a change that has read `state` should replace it by one folded value."""
+    """Return whether a change that has read `state` should merge its siblings into one."""
     versions = state.versions
     if len(versions) >= COMPACTION_SIBLINGS or any(version.expiry_ms for version in versions):
         return True
@@ -49,7 +50,7 @@ def should_compact(state: State) -> bool:
 
 
 def needs_notice(state: State) -> bool:
-    """Return whether a fold of `state` is costly, and can be left to another client."""
+    """Return whether a compaction of `state` is costly, and can be left to another client."""
     return bool(large_versions(state)) and not any(one.expiry_ms for one in state.versions)
 
 
@@ -60,7 +61,7 @@ def large_versions(state: State) -> list[Version]:
 def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool:
     """Return whether a change may leave the renewal of `state`'s lifetime to another client.
 
-    It may not if the folded value could be too large, because it must then fail with no effect.
+    It may not if the compacted value could be too large, because it must then fail with no effect.
     """
     # Other large versions are nearly always copies of the largest.
     sizes = [len(version.payload) for version in large_versions(state)]
@@ -69,9 +70,9 @@ def can_renew_together(state: State, change_bytes: int, most_bytes: int) -> bool
 
 
 def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
-    """Return how long a change waits for another client's fold: never until the value expires.
+    """Return how long to wait for another client's compaction: never until the value expires.
 
-    `chance` is a random number from 0 to 1, so that the first client to give up folds for all.
+    `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
     """
     now_ms = max(version.wall_ms for version in state.versions)
     left_s = [(one.expiry_ms - now_ms) / 1000 for one in large_versions(state) if one.expiry_ms]
@@ -79,12 +80,12 @@ def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
 
 
 def poll_s(state: State) -> float:
-    """Return the usual pause before the next look at another client's fold of `state`."""
+    """Return the pause between reads while another client compacts `state`."""
     return 0.01 + max(len(version.payload) for version in state.versions) / POLL_BYTES_PER_S
 
 
-def folder_of(state: State) -> Dot | None:
-    """Return the dot of the notice whose writer is folding `state`, if there is one."""
+def first_notice(state: State) -> Dot | None:
+    """Return the dot of the put with which a client announced that it compacts `state`, if any."""
     now_ms = max((version.wall_ms for version in state.versions), default=0)
     notices = [(one.wall_ms, one.dot) for one in state.versions if is_compaction_notice(one)]
     recent = [notice for notice in notices if notice[0] >= now_ms - NOTICE_S * 1000]
@@ -98,11 +99,11 @@ def retry_pause_s(refusals: int, most_siblings: int) -> float:
 
 
 def patience_s(state: State, wall_ms: int, chance: float) -> float:
-    """Return how long a change that was refused should wait for another client to fold `state`.
+    """Return how long a refused change should wait for another client to compact `state`.
 
-    `chance` is a random number from 0 to 1, so that the first client to give up folds for all.
+    `chance` is a random number from 0 to 1, so that the first client to give up compacts for all.
     """
-    folder = folder_of(state)
+    folder = first_notice(state)
     ages_s = [(wall_ms - one.wall_ms) / 1000 for one in state.versions if one.dot == folder]
     left_s = min(NOTICE_S, max(0.0, NOTICE_S - ages_s[0])) if ages_s else 0.0
     has_rivals = len(state.versions) >= COMPACTION_SIBLINGS and needs_notice(state)

@@ -1,7 +1,7 @@
 """The value with which a restore overwrites a shared value.
 
 The backup's entries get new names, because removals may have seen their old ones. The value has
-also seen the names of all current entries, so a late copy or fold cannot bring those back.
+also seen the names of all current entries, so a late copy or compaction cannot bring those back.
 """
 
 from __future__ import annotations

@@ -84,6 +84,7 @@ class Schedule(Generic[C]):
         return [batch for key in free if (batch := self._start_batch(key))]
 
     def _start_batch(self, key: Hashable) -> list[C]:
+        assert key not in self._running
         batch: list[C] = []
         size = 0
         for change, number in self._waiting[key].items():
@@ -99,7 +100,7 @@ class Schedule(Generic[C]):
 
 
 class _Subjects:
-    """The arrival numbers of the unfinished changes that add each subject, or may remove it."""
+    """An index of the unfinished changes by the items and fields that they add or may remove."""
 
     def __init__(self) -> None:
         # By (whether they add, subject), and then by batch key, in ascending order.

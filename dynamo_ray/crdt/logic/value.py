@@ -36,7 +36,7 @@ class Kind(IntEnum):
 
 @value
 class Part:
-    """The names of one writer id that a state has seen, and its entries by number."""
+    """The entry numbers of one writer id that a state has seen, and the entries still present."""
 
     seen: Spans = ()
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -46,8 +46,9 @@ class Part:
 class Value:
     """A state of the CRDT: the payload of one sibling, or the merge of several.
 
-    `clock_writers` is not part of the state. A fold records there which writer ids the key's clock
-    had, so that a later fold can tell whether that clock has been pruned (folding.py).
+    `clock_writers` is not part of the state. A compaction records there which writer ids the key's
+    clock had, so that a later compaction can tell whether that clock has been pruned
+    (compaction.py).
     """
 
     kind: Kind = Kind.SET
@@ -76,7 +77,7 @@ class Value:
 
 
 def addition(kind: Kind, reserved: Dot, entries: Sequence[Entry]) -> Value:
-    """Return the change that adds `entries` under the names that the dot `reserved` grants."""
+    """Return the delta that adds `entries`, with unique names derived from the dot `reserved`."""
     assert len(entries) <= BLOCK
     block = block_of(reserved)
     return Value(kind, {reserved.writer: Part((block,), dict(enumerate(entries, block[0])))})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from dynamo_ray.crdt.sim.history import Call, Events, Model, lasting_additions, shown
+from dynamo_ray.crdt.sim.history import Events, Model, SharedCall, lasting_additions, shown
 from dynamo_ray.sim.checkers.history import FAILED, OK, History
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
@@ -41,7 +41,7 @@ def failures_invisible(model: Model) -> Iterable[str]:
             yield f"{call} was reported as failed, but a read includes it"
 
 
-def _acknowledged(model: Model) -> Iterable[tuple[Call, Events]]:
+def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
     """Yield each acknowledged call, and the events in its key after the recovery phase."""
     # A change is exempt if power losses or disk faults destroyed all of its copies.
     finals: dict[bytes, Events] = {}
@@ -58,7 +58,7 @@ CHECKERS = reads_match_model, additions_kept, removals_hold, failures_invisible
 
 
 def check_shared(
-    history: History, calls: Sequence[Call], failures: Iterable[str]
+    history: History, calls: Sequence[SharedCall], failures: Iterable[str]
 ) -> tuple[Verdict, ...]:
     """Return the verdicts on `calls`. `failures` describes the final calls that failed."""
     model = Model(history, calls)

@@ -20,7 +20,7 @@ from dynamo_ray.crdt.logic.entries import Edit
 from dynamo_ray.crdt.logic.header import BODY_AT
 from dynamo_ray.crdt.logic.value import Entry
 from dynamo_ray.crdt.sim.checks import check_shared
-from dynamo_ray.crdt.sim.history import Assigned, Call, Fact, Put, lasting_additions
+from dynamo_ray.crdt.sim.history import Assigned, Fact, Put, SharedCall, lasting_additions
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
@@ -44,12 +44,12 @@ Action = Callable[[AsyncClient], Awaitable[Any]]
 class RecordingClient(AsyncClient):
     """A copy of a worker's client that records the gets and puts of one call, or of its batch."""
 
-    def __init__(self, client: AsyncClient, worker: Worker, call: Call) -> None:
+    def __init__(self, client: AsyncClient, worker: Worker, call: SharedCall) -> None:
         self.__dict__.update(client.__dict__)
         self._worker, self._call = worker, call
         self.begin([call])
 
-    def begin(self, batch: Sequence[Call]) -> None:
+    def begin(self, batch: Sequence[SharedCall]) -> None:
         """Record the following requests for all these calls, which are in order of invocation."""
         self._batch, self._is_reserved = tuple(batch), False
         for call in batch:
@@ -89,7 +89,7 @@ class RecordingClient(AsyncClient):
         worker.history.add_write(write)
         if not _is_reservation(write):
             is_compaction = call.read is not None and write.context == call.read.token
-            # A fold before the reservation only makes room for it.
+            # A compaction before the reservation only makes room for it.
             has_change = self._is_reserved or not lasting_additions(self._batch)
             for one in self._batch:
                 one.puts.append(Put(write, call.read, is_compaction, has_change, self._batch))
@@ -108,7 +108,7 @@ class RecordingQueue(ChangeQueue):
 
 
 def _is_reservation(write: Write) -> bool:
-    """Return whether the put carries no change: it is a reservation, or a fold notice after one."""
+    """Return whether the put carries no change, but reserves names or announces a compaction."""
     return write.value is not None and write.value[BODY_AT:] in (b"", b"\xdc\x00\x00")
 
 
@@ -119,7 +119,7 @@ class SharedWorkload:
         self._kinds = {b"s%d-%b" % (i, kind.encode()): kind for i, kind in enumerate(kinds)}
         self.keys = list(self._kinds)
         self.clients: list[Worker] = []
-        self.calls: list[Call] = []
+        self.calls: list[SharedCall] = []
         self._items = count()
         self._resting = 0
         self._failures: list[str] = []
@@ -152,7 +152,7 @@ class SharedWorkload:
         for key in self.keys:
             for draw in (self._reading, self._adding, self._removing, self._reading):
                 for tries in range(1, FINAL_TRIES + 1):  # a slow disk can exceed a short time-out
-                    call = Call(worker.name, key, self._kinds[key], is_final=True)
+                    call = SharedCall(worker.name, key, self._kinds[key], is_final=True)
                     if not (error := await self._make(worker, client, call, draw(worker, call))):
                         break
                     if tries == FINAL_TRIES:
@@ -200,13 +200,13 @@ class SharedWorkload:
         worker: Worker,
         client: AsyncClient,
         key: bytes,
-        draw: Callable[[Worker, Call], Action],
+        draw: Callable[[Worker, SharedCall], Action],
     ) -> DynamoError | None:
-        call = Call(worker.name, key, self._kinds[key])
+        call = SharedCall(worker.name, key, self._kinds[key])
         return await self._make(worker, client, call, draw(worker, call))
 
     async def _make(
-        self, worker: Worker, client: AsyncClient, call: Call, action: Action
+        self, worker: Worker, client: AsyncClient, call: SharedCall, action: Action
     ) -> DynamoError | None:
         """Make a call and record its outcome. Return its error, if any."""
         self.calls.append(call)
@@ -224,7 +224,7 @@ class SharedWorkload:
 
     # ---- each of these describes a random call in `call`, and returns the function that makes it
 
-    def _reading(self, worker: Worker, call: Call) -> Action:
+    def _reading(self, worker: Worker, call: SharedCall) -> Action:
         key = call.key
         if call.kind == "flag":
             return lambda client: client.shared_flag(key).is_set()
@@ -232,7 +232,7 @@ class SharedWorkload:
             return lambda client: client.shared_set(key).read()
         return lambda client: client.shared_dict(key).read()
 
-    def _adding(self, worker: Worker, call: Call) -> Action:
+    def _adding(self, worker: Worker, call: SharedCall) -> Action:
         rng, key = worker.rng, call.key
         if call.kind == "flag":
             call.adds = (Fact("", True),)
@@ -255,7 +255,7 @@ class SharedWorkload:
         call.adds = (Fact(field, Assigned(runtime.wall_ms(), value)),)
         return lambda client: client.shared_dict(key).update({field: value})
 
-    def _removing(self, worker: Worker, call: Call) -> Action:
+    def _removing(self, worker: Worker, call: SharedCall) -> Action:
         rng, key = worker.rng, call.key
         if call.kind == "flag" or rng.random() < 0.2:
             call.removes = lambda _: True

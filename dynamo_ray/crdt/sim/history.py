@@ -1,6 +1,6 @@
 """The recorded calls on shared values, and a plain observed-remove model of what they mean.
 
-The model uses no code of core/crdt and decodes no payload. It identifies an addition by the call
+The model uses no code of crdt/logic/ and decodes no payload. It identifies an addition by the call
 that made it, and keeps every addition and removal for ever.
 """
 
@@ -40,11 +40,11 @@ class Put(NamedTuple):
     read: Read | None
     is_compaction: bool
     has_change: bool
-    batch: tuple[Call, ...]
+    batch: tuple[SharedCall, ...]
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class SharedCall:
     """A call of a method of a shared value. It is a read if it neither adds nor removes."""
 
     client: str
@@ -61,7 +61,7 @@ class Call:
     outcome: str = OPEN
     result: Any = None
     read: Read | None = None
-    batch: tuple[Call, ...] = field(default=(), repr=False)
+    batch: tuple[SharedCall, ...] = field(default=(), repr=False)
     """The calls with which it was last attempted, including itself."""
     puts: list[Put] = field(default_factory=list)
 
@@ -75,7 +75,7 @@ class Call:
 
 
 class Addition(NamedTuple):
-    call: Call
+    call: SharedCall
     fact: Fact
 
     def __str__(self) -> str:
@@ -85,7 +85,7 @@ class Addition(NamedTuple):
 class Events(NamedTuple):
     """The changes that a put or a read includes, and the additions that they made and removed."""
 
-    changes: frozenset[Call] = frozenset()
+    changes: frozenset[SharedCall] = frozenset()
     added: frozenset[Addition] = frozenset()
     removed: frozenset[Addition] = frozenset()
 
@@ -94,7 +94,7 @@ class Events(NamedTuple):
         return self.added - self.removed
 
 
-def lasting_additions(batch: Sequence[Call]) -> list[Addition]:
+def lasting_additions(batch: Sequence[SharedCall]) -> list[Addition]:
     """Return the additions of a batch of calls that no later call of the batch removes."""
     return [
         Addition(call, fact)
@@ -128,7 +128,7 @@ def _field(contents: Sequence[int | Assigned | None]) -> Any:
 class Model:
     """The events that each put and read of a run includes."""
 
-    def __init__(self, history: History, calls: Sequence[Call]) -> None:
+    def __init__(self, history: History, calls: Sequence[SharedCall]) -> None:
         self.history, self.calls = history, calls
         self._of_write: dict[int, Events] = {}
         puts = {put.write.number: put for call in calls for put in call.puts}
@@ -137,11 +137,11 @@ class Model:
             parts += [self.change_of(call, put) for call in put.batch if put.has_change]
             self._of_write[put.write.number] = joined(parts)
 
-    def change_of(self, call: Call, put: Put) -> Events:
+    def change_of(self, call: SharedCall, put: Put) -> Events:
         added = frozenset(one for one in lasting_additions(put.batch) if one.call is call)
         return Events(frozenset({call}), added, self.removed_by(call, put.read))
 
-    def removed_by(self, call: Call, read: Read | None) -> frozenset[Addition]:
+    def removed_by(self, call: SharedCall, read: Read | None) -> frozenset[Addition]:
         """Return the additions that `call` removes: those that match in any sibling of `read`."""
         if call.removes is None:
             return frozenset()
@@ -188,7 +188,7 @@ class SharedCounts(NamedTuple):
 NO_CALLS = SharedCounts()
 
 
-def counts_of(history: History, calls: Sequence[Call]) -> SharedCounts:
+def counts_of(history: History, calls: Sequence[SharedCall]) -> SharedCounts:
     keys = {call.key for call in calls}
     mints = Counter(one.write for one in history.mints if one.key in keys)
     is_compaction = {put.write.number: put.is_compaction for call in calls for put in call.puts}

@@ -29,7 +29,7 @@ def draw_shared_plan(world: World) -> Plan:
         shared_kinds=tuple(rng.sample(("set", "set", "dict", "dict", "flag"), rng.randint(1, 2))),
         operations=min(plan.operations, 18),
         sibling_bytes=Limits().sibling_bytes,
-        # Short runs would otherwise never reach the limit, fold an addition, or skip a fold.
+        # Short runs would otherwise never reach the limit, nor make or skip a compaction.
         siblings=rng.choice((3, 6, Limits().siblings)),
         compaction_period=rng.choice((3, 7, policy.COMPACTION_PERIOD)),
         small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),

@@ -1,1 +1,1 @@
-"""`exact.first_seen`: a log of claims in exact keys, and a coordinator's cached index of it."""
+"""`exact.first_seen`: a log of added keys in exact keys, and a coordinator's cached index of it."""

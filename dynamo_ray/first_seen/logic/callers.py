@@ -21,7 +21,7 @@ def caller(task: bytes, attempt: int, process: bytes, call: bytes) -> bytes:
 
 
 def named_caller(call_id: bytes) -> bytes:
-    """Return the caller that all calls with this `call_id` share."""
+    """Return the caller id that all calls with this `call_id` share."""
     return caller(b"call:" + call_id, 0, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
 
 

@@ -1,19 +1,20 @@
 """The state machine that keeps a coordinator from answering out of a damaged log.
 
-    read the seal ─► load the log, and compare ─► append ─► move the seal forward ─► answer
+    read the checksum ─► load the log, and compare ─► append ─► store the new checksum ─► answer
 
 A log alone cannot show that its last segments are missing, or that a digest has changed. So an
-answer is held back until the seal covers the segments that it was computed from. Storing a seal
-overlaps with appending the next segment. See the rule sealed-claims in
+answer is held back until the checksum record covers the segments that it was computed from. Storing
+a checksum record overlaps with appending the next segment. See the rule sealed-claims in
 docs/internals/invariants.md.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
-from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic.checksums import (
     ChecksumRecord,
@@ -23,30 +24,31 @@ from dynamo_ray.first_seen.logic.checksums import (
     encode_record,
 )
 from dynamo_ray.first_seen.logic.keys import needs_checksum
-from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, SeenLog, Waiter
+from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, Reply, SeenLog, Waiter
 from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Entry
 
 
 @value
 class ReadChecksum:
-    """An effect: get the seal, then call `on_checksum_read`."""
+    """An effect: get the checksum record, then call `on_checksum_read`."""
 
 
 @value
 class WriteChecksum:
-    """An effect: put the seal if its key has `version`, then call `on_checksum_written`."""
+    """An effect: put the record if its key has `version`, then call `on_checksum_written`."""
 
     record: bytes
     version: int
 
 
-Effect = Read | Append | ReadChecksum | WriteChecksum | Reply
+Respond = Callable[[KeysAdded | Refused], None]
+Effect = Read | Append | ReadChecksum | WriteChecksum | Reply[Respond]
 
 
 class _Held(NamedTuple):
     length: int  # of the log that the answer was computed from
-    waiter: Waiter
+    waiter: Waiter[Respond]
     answer: KeysAdded
 
 
@@ -62,12 +64,12 @@ class ChecksummedLog:
         self._start_over()
 
     def _start_over(self) -> None:
-        self._log = SeenLog(self._value_bytes, self._on_segment)
+        self._log = SeenLog[Waiter[Respond]](self._value_bytes, self._on_segment)
         self._record = empty_record(self.prefix)
         self._record_version = 0
         self._knows_record = self._is_damaged = False
         self._checksum = self._record.checksum
-        self._checksums = {0: self._checksum}  # by length, from the seal's length on
+        self._checksums = {0: self._checksum}  # by length, from the checksum record's length on
         self._least_length = 0  # that the log had before the latest Read began
         self._probe: Read | None = None
         self._is_probed = False
@@ -85,12 +87,12 @@ class ChecksummedLog:
         own = self._is_reading_record or self._writing is not None or self._probe is not None
         return own or self._log.has_request
 
-    def on_add_keys(self, to: Any, entry: Entry, deadline: float) -> list[Reply]:
+    def on_add_keys(self, to: Respond, entry: Entry, deadline: float) -> list[Reply[Respond]]:
         return self._ask(Waiter(to, entry, deadline))
 
     def advance(self, now: float) -> list[Effect]:
         """Take the next step. Call this after each event, and regularly unless `is_idle`."""
-        effects: list[Effect] = [*self._sorted(self._log.expire(now))]
+        effects: list[Effect] = [*self._ready(self._log.expire(now))]
         if self._is_damaged or not self._knows_record:
             return effects if self._has_requests else [*effects, *self._start()]
         if self._probe is not None:
@@ -98,19 +100,21 @@ class ChecksummedLog:
         if not (
             self._record_version or self._is_probed or self._log.is_behind or self._log.is_idle
         ):
-            # Without a seal, only later segments can show that the log does not end at a gap.
+            # Without a checksum record, only later segments can show that the log does not end at a
+            # gap.
             self._probe = Read(self._log.length, MAX_PAGE)
             return [*effects, self._probe]
         for effect in self._log.advance(now):
-            effects += self._sorted([effect]) if isinstance(effect, Reply) else [effect]
+            effects += self._ready([effect]) if isinstance(effect, Reply) else [effect]
         if self._held and self._writing is None:
+            assert self._log.length > self._record.length  # the record only ever grows
             self._writing = ChecksumRecord(self._log.length, self._checksum, self._id_version)
             effects.append(
                 WriteChecksum(encode_record(self.prefix, self._writing), self._record_version)
             )
         return effects
 
-    def on_read(self, page: list[bytes | None]) -> list[Reply]:
+    def on_read(self, page: list[bytes | None]) -> list[Reply[Respond]]:
         if self._probe is not None:
             # The gets of a page are not one snapshot, so a gap counts only in the next read.
             first, self._probe, self._is_probed = self._probe.first, None, True
@@ -121,17 +125,18 @@ class ChecksummedLog:
         replies = self._log.on_read(page)
         if not self._log.is_behind and self._log.length < self._least_length:
             self._is_damaged = True
-        return self._sorted(replies)
+        return self._ready(replies)
 
-    def on_appended(self, is_stored: bool) -> list[Reply]:
-        return self._sorted(self._log.on_appended(is_stored))
+    def on_appended(self, is_stored: bool) -> list[Reply[Respond]]:
+        return self._ready(self._log.on_appended(is_stored))
 
-    def on_failed(self, refusal: Refused) -> list[Reply]:
-        """Refuse the waiting claims, because a Read, Append or ReadChecksum has failed."""
+    def on_failed(self, refusal: Refused) -> list[Reply[Respond]]:
+        """Refuse the waiting requests, because a Read, Append or ReadChecksum has failed."""
         self._probe, self._is_reading_record = None, False
-        return [*self._sorted(self._log.on_failed(refusal)), *self._refuse_held(refusal)]
+        return [*self._ready(self._log.on_failed(refusal)), *self._refuse_held(refusal)]
 
-    def on_checksum_read(self, stored: bytes | None, version: int) -> list[Reply]:
+    def on_checksum_read(self, stored: bytes | None, version: int) -> list[Reply[Respond]]:
+        assert self._is_reading_record and self._writing is None
         self._is_reading_record = False
         record = empty_record(self.prefix) if stored is None else decode_record(self.prefix, stored)
         is_missing = stored is None and (needs_checksum(self.prefix) or self._record_version > 0)
@@ -143,13 +148,14 @@ class ChecksummedLog:
         self._adopt(record, version)
         if record.length <= self._log.length:
             return self._release()
-        # Another coordinator is ahead, and its seal can be checked only against its segments.
+        # Another coordinator is ahead, and its checksum record can be checked only against its
+        # segments.
         self._least_length = record.length
         self._log.catch_up()
         held, self._held = self._held, deque()
         return [reply for one in held for reply in self._ask(one.waiter)]
 
-    def on_checksum_written(self, version: int | None) -> list[Reply]:
+    def on_checksum_written(self, version: int | None) -> list[Reply[Respond]]:
         """Finish a WriteChecksum. `version` is the new one, or None if the condition failed."""
         assert self._writing is not None
         record, self._writing = self._writing, None
@@ -159,21 +165,21 @@ class ChecksummedLog:
         self._adopt(record, version)
         return self._release()
 
-    def on_checksum_failed(self, refusal: Refused) -> list[Reply]:
-        """Refuse the held claims, because a WriteChecksum failed or has an unknown outcome."""
+    def on_checksum_failed(self, refusal: Refused) -> list[Reply[Respond]]:
+        """Refuse the held requests, because a WriteChecksum failed or has an unknown outcome."""
         self._writing, self._knows_record = None, False
         return self._refuse_held(refusal)
 
     def _start(self) -> list[Effect]:
-        if self._is_damaged:  # the next claim loads the log again, which may have been mended
+        if self._is_damaged:  # the next request loads the log again, which may have been mended
             replies = self.on_failed(DAMAGED)
             self._start_over()
             return [*replies]
         self._is_reading_record = not self.is_idle
         return [ReadChecksum()] if self._is_reading_record else []
 
-    def _ask(self, waiter: Waiter) -> list[Reply]:
-        return self._sorted(self._log.on_add_keys(waiter, waiter.entry, waiter.deadline))
+    def _ask(self, waiter: Waiter[Respond]) -> list[Reply[Respond]]:
+        return self._ready(self._log.on_add_keys(waiter, waiter.entry, waiter.deadline))
 
     def _on_segment(self, length: int, segment: bytes) -> None:
         self._checksum = chained(self._checksum, segment)
@@ -186,8 +192,8 @@ class ChecksummedLog:
         self._record, self._record_version = record, version
         self._checksums = {n: one for n, one in self._checksums.items() if n >= record.length}
 
-    def _sorted(self, replies: list[Reply]) -> list[Reply]:
-        """Hold back the log's answers that are not sealed, and address the rest to the callers."""
+    def _ready(self, replies: list[Reply[Waiter[Respond]]]) -> list[Reply[Respond]]:
+        """Return the replies to send now, and hold back those that no stored checksum covers."""
         ready = []
         for reply in replies:
             if isinstance(reply.message, KeysAdded) and reply.message.flags is not None:
@@ -196,15 +202,16 @@ class ChecksummedLog:
                 ready.append(Reply(reply.to.to, reply.message))
         return ready + self._release()
 
-    def _release(self) -> list[Reply]:
+    def _release(self) -> list[Reply[Respond]]:
         ready = []
         while self._held and not self._is_damaged and self._held[0].length <= self._record.length:
             _, waiter, answer = self._held.popleft()
             ready.append(Reply(waiter.to, answer))
         return ready
 
-    def _refuse_held(self, refusal: Refused) -> list[Reply]:
-        # These claims are stored, but NO_MEMORY would tell their callers that nothing was applied.
+    def _refuse_held(self, refusal: Refused) -> list[Reply[Respond]]:
+        # These requests are stored, but NO_MEMORY would tell their callers that nothing was
+        # applied.
         if refusal.code == Code.NO_MEMORY:
             refusal = Refused(Code.UNKNOWN, refusal.text)
         held, self._held = self._held, deque()

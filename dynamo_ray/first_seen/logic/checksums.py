@@ -1,4 +1,4 @@
-"""The stored form of a log's seal, which says what the log must hold at least.
+"""The stored form of a log's checksum record, which says what the log must hold at least.
 
     u8 format = 1 · u64 number of segments · their checksum (16 bytes) · u64 version of the set's id
     · checksum of the log's prefix and the fields before (16 bytes)
@@ -33,7 +33,7 @@ def empty_record(log: bytes) -> ChecksumRecord:
 
 
 def first_record(log: bytes) -> ChecksumRecord:
-    """Return the seal of a new log, which holds FIRST_SEGMENT."""
+    """Return the checksum record of a new log, which holds FIRST_SEGMENT."""
     return ChecksumRecord(1, chained(empty_record(log).checksum, FIRST_SEGMENT))
 
 
@@ -43,7 +43,7 @@ def encode_record(log: bytes, record: ChecksumRecord) -> bytes:
 
 
 def decode_record(log: bytes, stored: bytes) -> ChecksumRecord | None:
-    """Return None if `stored` is not a seal of this log."""
+    """Return None if `stored` is not a checksum record of this log."""
     if len(stored) < FIELDS.size:
         return None
     record = ChecksumRecord(*FIELDS.unpack_from(stored)[1:])

@@ -31,7 +31,7 @@ class KeyIndex:
         return self.count * RECORD_BYTES + len(self._callers)
 
     def holders(self, digests: Sequence[bytes]) -> list[bytes | None]:
-        """Return the latest caller of each digest, or None if it has none."""
+        """Return for each key's digest the id of the call that was granted it, or None."""
         holders: list[bytes | None] = []
         for digest, bucket in zip(digests, self._buckets_of(digests), strict=True):
             at = bucket.rfind(digest)

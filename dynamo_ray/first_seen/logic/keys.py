@@ -2,8 +2,8 @@
 
     id:NAME                 the set's id, which names its log
     log:HASH:ID:NUMBER      a segment (segments.py)
-    log:HASH:ID:SEAL        the log's length and checksum (seals.py)
-    log:HASH:ID:VOID        a mark that the set was forgotten, while its log is being deleted
+    log:HASH:ID:CHECKSUM    the log's length and checksum (checksums.py)
+    log:HASH:ID:VOID        a flag that the set was forgotten, while its log is being deleted
 
 The keys of a log sort in this order.
 """
@@ -16,7 +16,9 @@ PREFIX = b"dynamo-ray:first-seen:"
 ID_PREFIX, LOG_PREFIX = PREFIX + b"id:", PREFIX + b"log:"
 CHECKSUM, VOID = b"999999999998", b"999999999999"  # numbers that no segment reaches
 ID_BYTES = 8
-CHECKSUMMED = b"s"  # ends the id of a log whose seal was stored first; earlier releases made none
+CHECKSUMMED = (
+    b"s"  # ends the id of a log whose checksum record was stored first; earlier releases made none
+)
 
 
 def new_id(random: bytes) -> bytes:

@@ -1,6 +1,6 @@
-"""The state machine that answers claims on one set, at a coordinator.
+"""The state machine that answers requests on one set, at a coordinator.
 
-    claims ─► look up in the index ─► append the new keys as the next segment, if it is absent
+  requests ─► look up in the index ─► append the new keys as the next segment, if it is absent
                     ▲                        │ appended: add it to the index, and answer
                     └── read what is missing ┘ it exists: another coordinator has appended
 
@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
-from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic import segments
 from dynamo_ray.first_seen.logic.callers import takes_over
@@ -23,6 +23,7 @@ from dynamo_ray.first_seen.logic.index import KeyIndex
 from dynamo_ray.first_seen.logic.messages import KeysAdded
 from dynamo_ray.first_seen.logic.segments import Entry, MalformedSegmentError, split_digests
 
+To = TypeVar("To")  # where the answer to a request goes
 MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
 # Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.
 STEP_BYTES = 128 * 1024
@@ -60,19 +61,26 @@ class Append:
     segment: bytes
 
 
-class Waiter(NamedTuple):
-    to: Any
+class Reply(NamedTuple, Generic[To]):
+    """An effect: answer a request."""
+
+    to: To
+    message: KeysAdded | Refused
+
+
+class Waiter(NamedTuple, Generic[To]):
+    to: To
     entry: Entry
     deadline: float
 
 
-class _Round(NamedTuple):
-    waiters: list[Waiter]
+class _Round(NamedTuple, Generic[To]):
+    waiters: list[Waiter[To]]
     flags: list[bytes]
     granted: list[Entry]
 
 
-class SeenLog:
+class SeenLog(Generic[To]):
     """A coordinator's copy of one log. It has at most one Read or Append in flight.
 
     `on_segment` is told each segment that joins the index, after the log's new length.
@@ -88,8 +96,8 @@ class SeenLog:
         self.is_behind = self._is_loading = True
         self._is_reading = False
         self._page = 1
-        self._waiting: deque[Waiter] = deque()
-        self._round: _Round | None = None
+        self._waiting: deque[Waiter[To]] = deque()
+        self._round: _Round[To] | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -100,26 +108,26 @@ class SeenLog:
         return self._is_reading or self._round is not None
 
     def catch_up(self) -> None:
-        """Read to the log's end before answering another claim."""
+        """Read to the log's end before answering another request."""
         self.is_behind = True
 
-    def on_add_keys(self, to: Any, entry: Entry, deadline: float) -> list[Reply]:
+    def on_add_keys(self, to: To, entry: Entry, deadline: float) -> list[Reply[To]]:
         if len(self._waiting) >= MAX_WAITING:
             return [Reply(to, BUSY)]
         self._waiting.append(Waiter(to, entry, deadline))
         return []
 
-    def expire(self, now: float) -> list[Reply]:
-        """Answer the waiting claims whose time is up."""
+    def expire(self, now: float) -> list[Reply[To]]:
+        """Answer the waiting requests whose time is up."""
         late = LOADING if self._is_loading and self.length else TIMED_OUT
         replies = [Reply(one.to, late) for one in self._waiting if one.deadline <= now]
         if replies:
             self._waiting = deque(one for one in self._waiting if one.deadline > now)
         return replies
 
-    def advance(self, now: float) -> list[Read | Append | Reply]:
+    def advance(self, now: float) -> list[Read | Append | Reply[To]]:
         """Take the next step. Call this after each event, and regularly unless `is_idle`."""
-        effects: list[Read | Append | Reply] = [*self.expire(now)]
+        effects: list[Read | Append | Reply[To]] = [*self.expire(now)]
         if not self._waiting or self.has_request:
             return effects
         if self.is_behind:
@@ -133,8 +141,9 @@ class SeenLog:
         self._round = round_
         return [*effects, Append(self.length, segments.encode(round_.granted))]
 
-    def on_read(self, page: Sequence[bytes | None]) -> list[Reply]:
+    def on_read(self, page: Sequence[bytes | None]) -> list[Reply[To]]:
         """Add the segments of a Read to the index. None stands for a segment that is absent."""
+        assert self._is_reading and self._round is None
         self._is_reading, size = False, 0
         for count, segment in enumerate(page, 1):
             if segment is None:
@@ -151,7 +160,7 @@ class SeenLog:
                 break
         return []
 
-    def on_appended(self, is_stored: bool) -> list[Reply]:
+    def on_appended(self, is_stored: bool) -> list[Reply[To]]:
         """Finish an Append. `is_stored` is False if the segment existed already."""
         assert self._round is not None
         round_, self._round = self._round, None
@@ -162,8 +171,8 @@ class SeenLog:
         self._waiting.extendleft(reversed(round_.waiters))
         return []
 
-    def on_failed(self, refusal: Refused) -> list[Reply]:
-        """Refuse all claims, because a Read or Append failed or has an unknown outcome."""
+    def on_failed(self, refusal: Refused) -> list[Reply[To]]:
+        """Refuse all requests, because a Read or Append failed or has an unknown outcome."""
         # A segment that is stored late is valid, and its callers find it when they ask again.
         waiters = [*(self._round.waiters if self._round else ()), *self._waiting]
         self._waiting.clear()
@@ -176,8 +185,8 @@ class SeenLog:
         self.length += 1
         self._on_segment(self.length, segment)
 
-    def _next_round(self) -> _Round:
-        round_, size = _Round([], [], []), len(segments.FORMAT)
+    def _next_round(self) -> _Round[To]:
+        round_, size = _Round[To]([], [], []), len(segments.FORMAT)
         pending: dict[bytes, bytes] = {}  # the keys that this round has granted so far
         while self._waiting:
             size += segments.ENTRY_HEAD.size + len(self._waiting[0].entry.digests)
@@ -193,7 +202,7 @@ class SeenLog:
         return round_
 
     def _decide(self, entry: Entry, pending: dict[bytes, bytes]) -> tuple[bytes, list[bytes]]:
-        """Return the answer for each key of a claim, and the keys that it must add to the log."""
+        """Return the answer for each key of a request, and the keys that it must add to the log."""
         digests, caller = split_digests(entry.digests), entry.caller
         flags, granted = bytearray(), []
         for digest, stored in zip(digests, self.index.holders(digests), strict=True):
@@ -205,6 +214,6 @@ class SeenLog:
         return bytes(flags), granted
 
 
-def _answers(round_: _Round) -> list[Reply]:
+def _answers(round_: _Round[To]) -> list[Reply[To]]:
     pairs = zip(round_.waiters, round_.flags, strict=True)
     return [Reply(waiter.to, KeysAdded(flags)) for waiter, flags in pairs]

@@ -1,4 +1,4 @@
-"""Messages of `exact.first_seen`, with which a client claims keys at a coordinator."""
+"""Messages of `exact.first_seen`, with which a client adds keys at a coordinator."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MAX_DIGESTS = 4096  # per message, which a coordinator handles in a few millisec
 
 @value
 class AddKeys:
-    """A request to record the keys that no other call has claimed yet. It can be repeated."""
+    """A request to record the keys that no other call has added yet. It can be repeated."""
 
     KIND: ClassVar[int] = 82
     log: bytes  # the prefix of the exact keys that hold the set's log
@@ -37,7 +37,7 @@ class AddKeys:
 
 @value
 class KeysAdded:
-    """The reply to a claim: one byte per key, which is 1 if this caller is the first.
+    """The reply to a request: one byte per key, which is 1 if this caller is the first.
 
     `flags` is None if the coordinator is still loading the log, and the client should ask again.
     """

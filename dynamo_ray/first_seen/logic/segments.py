@@ -1,7 +1,7 @@
 """The stored form of a set's log. Each segment is one exact key, which is written once.
 
 key      the log's prefix · the segment's number, in 12 decimal digits, counted from 0
-value    u8 format = 1, then for each claim: caller (24 bytes) · u32 count · the digests
+value    u8 format = 1, then for each entry: caller (24 bytes) · u32 count · the digests
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dynamo_ray.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
 FORMAT = b"\x01"
 ENTRY_HEAD = struct.Struct(f">{CALLER_BYTES}sI")
 FIRST_SEGMENT = FORMAT + bytes(ENTRY_HEAD.size)
-"""A claim of no keys, with which a log begins unless an earlier release has created it."""
+"""An entry without keys, with which a log begins unless an earlier release has created it."""
 
 
 class Entry(NamedTuple):
@@ -32,7 +32,7 @@ def segment_key(log: bytes, number: int) -> bytes:
 
 
 def digests_that_fit(value_bytes: int) -> int:
-    """Return how many digests one claim can have if its segment must fit in `value_bytes`."""
+    """Return how many digests one entry can have if its segment must fit in `value_bytes`."""
     return max(1, (value_bytes - len(FORMAT) - ENTRY_HEAD.size) // DIGEST_BYTES)
 
 

@@ -11,7 +11,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """Some keys that one caller claims, in as many calls as it takes."""
+    """Some keys that one caller adds, in as many calls as it takes."""
 
     client: str
     keys: list[int]

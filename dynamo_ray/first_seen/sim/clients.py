@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.first_seen.client import Call, digests_of
+from dynamo_ray.first_seen.client import PreparedCall, digests_of
 from dynamo_ray.first_seen.logic.cache import LogCache
 from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
@@ -118,7 +118,7 @@ class FirstSeenWorkload:
             if way == TASK:
                 self._attempts += 1
                 who = caller(id_, self._attempts, bytes(PROCESS_BYTES), bytes(CALL_BYTES))
-                call = Call(KEPT, digests_of(batch.keys), who, self._attempts)
+                call = PreparedCall(KEPT, digests_of(batch.keys), who, self._attempts)
                 flags = await exact._first_seen(call, timeout_s)
             else:
                 call_id = id_ if way == NAMED else None

@@ -40,7 +40,7 @@ def unreferenced_keys(
 
 
 def abandoned_pieces(pieces: Iterable[bytes], head: Head) -> list[bytes]:
-    """Return the pieces that ended runs wrote but did not commit. This needs no entries."""
+    """Return the chunks of large values that ended runs wrote but never committed."""
     committed = dict(head.ended)
 
     def is_abandoned(key: bytes) -> bool:

@@ -99,7 +99,7 @@ def flush(head: Head, keys: ThreadKeys) -> tuple[Head, dict[bytes, bytes]]:
 def rebuild(
     head: Head, area: str, entries: Sequence[Entry], keys: ThreadKeys
 ) -> tuple[Head, dict[bytes, bytes]]:
-    """Return a head that holds exactly `entries`, and its pages, which lie in a new area."""
+    """Return a head record with exactly `entries`, and its pages under a new key prefix."""
     unpaged = head._replace(
         page_area=area,
         entries=tuple(entries),

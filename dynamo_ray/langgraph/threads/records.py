@@ -87,7 +87,7 @@ class Head(NamedTuple):
     page_area: str  # changes whenever entries are removed
     ttl_s: float | None = None
     staging_area: str = ""  # where a prune or a copy is preparing the thread's next contents
-    has_garbage: bool = False  # a deletion, prune or copy has not yet finished its sweep
+    has_garbage: bool = False  # a deletion, prune or copy has not yet deleted its garbage
     turn: str = ""  # the token of the latest turn, which is in force while its lease lasts
     epoch: int = 0
     writer: str = ""  # the run of this epoch, if there is one

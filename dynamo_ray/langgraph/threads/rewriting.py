@@ -1,7 +1,7 @@
 """Operations that replace a thread's contents: deleting, pruning and copying.
 
 Each takes effect with one commit, which also records that there is garbage. So an interrupted
-operation has either happened or not, and the thread's next run finishes the sweep.
+operation has either happened or not, and the thread's next run deletes the garbage.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ async def copy(source: Thread, target: Thread) -> None:
 
 
 class Rewrite:
-    """The attempts to give a thread a new head whose pages lie in a new area."""
+    """Rewrites a thread under a new key prefix (area), and switches to it with one commit."""
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
@@ -111,7 +111,7 @@ class Rewrite:
         await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
-        """Announce the area of `head`, which keeps sweeps away from it, and write its pages."""
+        """Protect the new key prefix from garbage collection, and write the pages under it."""
         staged = await self._thread.commit(
             state, lambda old: old._replace(staging_area=head.page_area, has_garbage=True)
         )

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
-from dynamo_ray.langgraph.connection import Connection
+from dynamo_ray.langgraph.connection import ExactConnection
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.layout import PIECE_BYTES, Page, ThreadKeys, id_bound
 from dynamo_ray.langgraph.threads import ordering
@@ -34,7 +34,11 @@ class Snapshot:
     """The entries of one namespace of a thread, or of all if `namespace` is None."""
 
     def __init__(
-        self, connection: Connection, keys: ThreadKeys, head: Head, namespace: str | None = None
+        self,
+        connection: ExactConnection,
+        keys: ThreadKeys,
+        head: Head,
+        namespace: str | None = None,
     ) -> None:
         self.head = head
         self._connection, self._keys = connection, keys
@@ -160,7 +164,7 @@ class Snapshot:
     async def _list_more(self) -> None:
         listing = self._listing
         listed = await self._connection.keys(listing.prefix, listing.after, listing.limit)
-        await self._check_current()  # a sweep may have removed pages during the listing
+        await self._check_current()  # pages may have been deleted during the listing
         self._unread = sorted([*self._unread, *listing.add(listed)], key=lambda page: -page.last)
         if listing.has_gap:
             await self.report_missing("a page")

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.langgraph.connection import Connection, new_backoff
+from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import ThreadBusyError
 from dynamo_ray.langgraph.layout import ThreadKeys, heads_prefix
 from dynamo_ray.langgraph.threads import garbage, paging
@@ -40,7 +40,7 @@ class Thread:
     """Reads and commits the keys of a LangGraph thread. A new thread gets the lifetime `ttl_s`."""
 
     def __init__(
-        self, connection: Connection, prefix: str, thread_id: str, ttl_s: float | None
+        self, connection: ExactConnection, prefix: str, thread_id: str, ttl_s: float | None
     ) -> None:
         self.connection, self.id, self.ttl_s = connection, thread_id, ttl_s
         self.keys = ThreadKeys(prefix, thread_id)
@@ -93,17 +93,17 @@ class Thread:
         )
         if version is not None:
             return State(head, version)
-        return await self.sweep() if items else await self.read()
+        return await self.collect_garbage() if items else await self.read()
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
-        """Write pages or pieces that `head` is going to reference."""
+        """Write the older entries or large values that the head record is going to reference."""
         await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
 
     async def turn_holder(self) -> str:
         """Return the token of the turn whose lease is in force, or "" if there is none."""
         return ((await self.connection.get(self.keys.turn)).value or b"").decode()
 
-    async def sweep(self) -> State:
+    async def collect_garbage(self) -> State:
         """Delete all garbage of the thread. Return the state by which it was judged."""
         listed = await self.connection.keys(self.keys.data)
 
@@ -119,8 +119,8 @@ class Thread:
         return await self.reading(delete)
 
     async def finish_removal(self) -> State:
-        """Sweep, and record that. If another writer interferes, the next run does it again."""
-        state = await self.sweep()
+        """Delete the garbage, and record that. After a conflict, the next run does it again."""
+        state = await self.collect_garbage()
         if await self.delete_if_vacant(state):
             return State(self.empty_head(), 0)
         if state.head.has_garbage and not state.head.staging_area:
@@ -128,7 +128,7 @@ class Thread:
         return state
 
     async def delete_if_vacant(self, state: State) -> bool:
-        """Delete the head of a swept thread if it holds nothing and nobody is using it."""
+        """Delete the head record of a thread without garbage if it is empty and not in use."""
         head = state.head
         if not state.version or not head.is_empty or head.writer or head.staging_area:
             return False
@@ -172,7 +172,7 @@ class Thread:
 class Threads:
     """All threads under one prefix."""
 
-    def __init__(self, connection: Connection, prefix: str, ttl_s: float | None) -> None:
+    def __init__(self, connection: ExactConnection, prefix: str, ttl_s: float | None) -> None:
         self._connection, self._prefix, self._ttl_s = connection, prefix, ttl_s
 
     def named(self, thread_id: Any) -> Thread:

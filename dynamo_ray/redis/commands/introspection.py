@@ -149,7 +149,7 @@ def time(session: Session, words: Words) -> list[bytes]:
 
 
 def wait(session: Session, words: Words) -> int:
-    """Return how many further replicas are sure to have all acknowledged writes: they have now."""
+    """Answer WAIT at once, with the number of further replicas that every write has reached."""
     if integer(words[1]) < 0 or integer(words[2]) < 0:
         raise CommandError("ERR timeout is negative")
     return session.server.settings.n // 2

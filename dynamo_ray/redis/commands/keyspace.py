@@ -69,7 +69,7 @@ async def scan(session: Session, words: Words) -> Reply:
 
 
 def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
-    """Return the pattern, the count, and whether strings have the wanted type."""
+    """Return SCAN's pattern and count, and whether its TYPE option matches strings."""
     if len(words) % 2:
         raise CommandError(SYNTAX)
     options = dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=True))

@@ -34,7 +34,7 @@ _SET_OPTIONS: Options = {
 
 
 def _options(words: Words, known: Options) -> dict[str, tuple[bytes, bytes]]:
-    """Return the (option, argument) that `words` has for each group."""
+    """Return the chosen (option, argument) from each group of mutually exclusive options."""
     found: dict[str, tuple[bytes, bytes]] = {}
     rest = iter(words)
     for word in rest:

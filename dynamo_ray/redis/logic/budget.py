@@ -65,7 +65,7 @@ class Budgets:
         self._heard_before: set[object] = set()  # in this turn
 
     def turn_s(self, now: float) -> float:
-        """Return the CPU time of this turn, whether or not a budget has been charged for it."""
+        """Return the CPU time of this event-loop iteration, charged to a budget or not."""
         if self._began is None:
             self._began = now
             self._in_next_turn(self._end_turn)
@@ -79,7 +79,7 @@ class Budgets:
         self._scripts_s += cpu_s
 
     def defers(self, work: Callable[[], None]) -> bool:
-        """If this turn has been long, queue `work` for the next one, and return True."""
+        """Postpone `work` if this event-loop iteration has run too long. Return whether so."""
         if self.turn_s(self.clock()) <= DEFER_S:
             return False
         self._waiting.append(work)
@@ -99,7 +99,7 @@ class Budgets:
 
 
 class Budget:
-    """The costs of one command, transaction or window of a pipeline.
+    """The CPU time and memory used by one command, transaction or batch of pipelined commands.
 
     Time counts inside `with budget:`. Once a limit is passed, every later check fails too.
     """
@@ -155,7 +155,7 @@ class Budget:
             self._check_turn(now)
 
     def check_slow(self) -> None:
-        """Raise OverBudget if no work that may be slow is allowed in this turn."""
+        """Raise OverBudget if this event-loop iteration has no time left for slow work."""
         self._check_turn(self._all.clock())
 
     def _check_turn(self, now: float) -> None:
@@ -173,7 +173,7 @@ class Budget:
         self.check_crowding()
 
     def check_crowding(self) -> None:
-        """Raise OverBudget if this budget holds more than all the others leave for it."""
+        """Raise OverBudget if this command holds too much of the memory that all commands share."""
         for total, each in CROWDED:
             if self.held_bytes > each and self._all.held_bytes > total:
                 cause = "the command or transaction found the memory full of other clients' data"
@@ -197,12 +197,12 @@ class Budget:
         self.script_s -= script_s
 
     def grant(self, keys: int) -> None:
-        """Allow the time for further keys, in a new turn of the event loop."""
+        """Add CPU time for a command's next keys, in a new iteration of the event loop."""
         self._cpu_s = max(0.0, self._cpu_s - keys * KEY_S - self._round_trips_s)
         self._round_trips_s = 0.0
 
     def extend(self, commands: int) -> None:
-        """Allow the time for a transaction's commands, whose number its size limits."""
+        """Add CPU time for each command of a transaction, whose size limit bounds the total."""
         self._max_s += commands * COMMAND_S
 
     def release(self) -> None:

@@ -172,10 +172,10 @@ class Cell:
     # ---- changing
 
     def offer(self, shortcut: Write) -> None:
-        """If the cell is unread, stop the command and propose to run it as `shortcut` instead.
+        """Ask the key's owners to run the command as the one operation `shortcut`, to save a read.
 
-        The command's reply is then the sum for an ADD, and otherwise 1 or 0: whether the
-        shortcut's condition was met.
+        This stops the command, unless the key has been read already. Its reply is then the sum for
+        an ADD, and otherwise 1 or 0: whether the shortcut's condition was met.
         """
         self._check_owner()
         if self._knowledge == UNREAD and not self.is_changed:

@@ -112,7 +112,7 @@ class Job:
             self._cost = after[0] - before[0], after[1] - before[1], after[2] - before[2]
 
     def end(self) -> None:
-        """Stop counting the value, once it has been written or dropped."""
+        """Release the memory charged for the job's value, once that is written or dropped."""
         if self._value_bytes:
             self._budget.add_bytes(-self._value_bytes)
 

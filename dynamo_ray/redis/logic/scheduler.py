@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
 from dynamo_ray.core.backoff import Backoff
@@ -52,7 +52,7 @@ class Ask(NamedTuple):
 
 
 class KeyQueue:
-    """The jobs that wait to write a key, and the number of rows that the current turn has left."""
+    """The jobs that wait to write a key, and the number of its operations in progress."""
 
     __slots__ = ("jobs", "open_rows")
 
@@ -157,6 +157,7 @@ class Scheduler:
 
     def _begin_turn(self, key: bytes) -> None:
         queue = self._writers[key]
+        assert queue.jobs and not queue.open_rows  # turns on one key never overlap
         jobs = [queue.jobs.popleft() for _ in range(min(len(queue.jobs), MAX_JOBS_PER_TURN))]
         rows: list[Row] = []
         # One read and one write cost less than many shortcuts, as long as they meet no conflict.
@@ -176,7 +177,7 @@ class Scheduler:
                 self._queue_write(row)
 
     def _without_read(self, key: bytes, job: Job) -> Row | None:
-        """Return a row that runs the job without a read of its key, or None if there is none."""
+        """Return an operation that runs the job without reading its key, if there is one."""
         cell = Cell(key, self._limits, self._wall_ms)
         try:
             job.run(cell)
@@ -193,6 +194,7 @@ class Scheduler:
 
     def _release(self, key: bytes) -> None:
         queue = self._writers[key]
+        assert queue.open_rows > 0
         queue.open_rows -= 1
         if queue.open_rows:
             return
@@ -232,7 +234,7 @@ class Scheduler:
             request.rows, reply.outcomes, reply.versions, reply.values, reply.left_ms, strict=True
         )
         failed = {request.rows[failure.index] for failure in reply.failures}
-        for row, end, version, value, left_ms in results:
+        for row, outcome, version, value, left_ms in results:
             if failed and row in failed:
                 continue
             if queue is self._gets:
@@ -240,8 +242,8 @@ class Scheduler:
             elif queue is self._inspections:
                 self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
             elif row.is_shortcut:
-                self._on_shortcut(row, end, version, value)
-            elif end == Outcome.DONE:
+                self._on_shortcut(row, outcome, version, value)
+            elif outcome == Outcome.DONE:
                 self._finish(row)
             else:
                 self._retry(row, CONTENDED, row.jobs[0].tries < IMMEDIATE_RETRIES)
@@ -259,10 +261,12 @@ class Scheduler:
         else:
             self._finish(row)
 
-    def _on_shortcut(self, row: Row, end: int, version: int, value: Any) -> None:
+    def _on_shortcut(self, row: Row, outcome: int, version: int, value: bytes | None) -> None:
         (job,) = row.jobs
-        if end == Outcome.DONE:
-            job.replies = [int(value) if row.write.kind == Kind.ADD else 1]
+        if outcome == Outcome.DONE:
+            total = value if row.write.kind == Kind.ADD else 1
+            assert total is not None
+            job.replies = [int(total)]
         elif row.write.kind != Kind.ADD and not version:
             job.replies = [0]
         else:  # the command itself knows the right reply, which is usually an error
@@ -283,7 +287,7 @@ class Scheduler:
         self._finish(row)
 
     def _retry(self, row: Row, error_if_late: str, is_immediate: bool) -> None:
-        """Run the jobs of a row again from the start. The row must have had no effect."""
+        """Run an operation's jobs again from the start. It must have had no effect."""
         if not self._drop_late(row, error_if_late):
             return
         for job in row.jobs:
@@ -297,7 +301,7 @@ class Scheduler:
         self._paused.append((self._now + pause_s * jitter, row))
 
     def _drop_late(self, row: Row, text: str) -> bool:
-        """Fail the jobs of a row that are past their deadline. Return whether any job is left."""
+        """Fail an operation's jobs that are past their deadline. Return whether any is left."""
         late = [job for job in row.jobs if job.deadline < self._now]
         for job in late:
             job.fail(text)

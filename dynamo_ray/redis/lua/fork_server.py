@@ -1,4 +1,4 @@
-"""The fork server for a coordinator's scripts, and the workers that it forks (lua_workers.py).
+"""The fork server for a coordinator's scripts, and the workers that it forks (workers.py).
 
 Its standard input is a socket to the coordinator. For each socket that arrives there, it forks a
 worker, confirms that, and reports the worker's exit code. A timer of the kernel ends a worker when
@@ -23,13 +23,7 @@ from typing import Any, NoReturn
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.lua.interpreter import Interpreter
-from dynamo_ray.redis.lua.messages import (
-    LOADED_CODE,
-    NO_MEMORY_EXIT,
-    Channel,
-    Inputs,
-    ScriptOutcome,
-)
+from dynamo_ray.redis.lua.messages import LOADED_CODE, NO_MEMORY_EXIT, Channel, Exit, Inputs
 from dynamo_ray.redis.lua.script_commands import ScriptCommands
 from dynamo_ray.redis.lua.values import MAX_JSON_DEPTH, MAX_PROCESS_BYTES
 from dynamo_ray.redis.replies import bytes_of
@@ -79,7 +73,7 @@ def _work(channel: Channel, interpreter: Interpreter) -> NoReturn:
 
 def _answer(
     interpreter: Interpreter, left_s: float, source: bytes, fields: list[Any] | None
-) -> tuple[ScriptOutcome, Any, Any, float]:
+) -> tuple[Exit, Any, Any, float]:
     inputs = Inputs(*fields) if fields else None
     commands = _commands(inputs) if inputs else None
     cell = commands.cell if commands else None
@@ -87,20 +81,15 @@ def _answer(
     signal.setitimer(signal.ITIMER_PROF, max(left_s, 0.001))
     began = thread_time()
     try:
-        script, outcome, result = interpreter.compile(source), ScriptOutcome.DONE, None
+        script, outcome, result = interpreter.compile(source), Exit.DONE, None
         if inputs and commands:
             outcome, result = interpreter.run(script, inputs.keys, inputs.arguments, commands.run)
     except CommandError as error:
-        outcome, result = ScriptOutcome.DONE, {b"err": bytes_of(str(error))}
+        outcome, result = Exit.DONE, {b"err": bytes_of(str(error))}
     cpu_s = thread_time() - began
     signal.setitimer(signal.ITIMER_PROF, 0)
     after = cell and cell.save()
-    return (
-        outcome,
-        result,
-        after if outcome == ScriptOutcome.DONE and after != before else None,
-        cpu_s,
-    )
+    return (outcome, result, after if outcome == Exit.DONE and after != before else None, cpu_s)
 
 
 def _commands(inputs: Inputs) -> ScriptCommands:

@@ -16,7 +16,7 @@ from dynamo_ray.redis.commands.refusals import unsupported
 from dynamo_ray.redis.logic.budget import size_of
 from dynamo_ray.redis.logic.cell import CommandError, NeedsRead, Refusal
 from dynamo_ray.redis.logic.jobs import Words
-from dynamo_ray.redis.lua.messages import MAX_MEMORY_BYTES, NO_MEMORY_EXIT, ScriptOutcome
+from dynamo_ray.redis.lua.messages import MAX_MEMORY_BYTES, NO_MEMORY_EXIT, Exit
 from dynamo_ray.redis.lua.values import (
     MAX_BYTES,
     MAX_JSON_DEPTH,
@@ -26,7 +26,7 @@ from dynamo_ray.redis.lua.values import (
 )
 from dynamo_ray.redis.replies import Reply, bytes_of, text_of
 
-Call = Callable[[Words], Reply]
+RunCommand = Callable[[Words], Reply]
 MAX_COMPILED_BYTES = 2 * 1024 * 1024  # of the sources of all scripts that stay compiled
 SCRIPT_OVERHEAD = 512
 MAX_GARBAGE_BYTES = MAX_MEMORY_BYTES // 4  # of earlier scripts; it counts toward the limit
@@ -71,10 +71,8 @@ class Interpreter:
         )
         self._compiled: dict[bytes, Any] = {}
         self._compiled_bytes = 0
-        self._call: Call | None = None
-        self._stop: tuple[ScriptOutcome, Any] | None = (
-            None  # why a command has stopped the running script
-        )
+        self._call: RunCommand | None = None
+        self._stop: tuple[Exit, Any] | None = None  # why a command has stopped the running script
 
     def compile(self, source: bytes) -> Any:
         """Return a script as a Lua function. Raises CommandError."""
@@ -91,9 +89,7 @@ class Interpreter:
             self._compiled_bytes += len(source) + SCRIPT_OVERHEAD
         return script
 
-    def run(
-        self, script: Any, keys: Words, arguments: Words, call: Call
-    ) -> tuple[ScriptOutcome, Any]:
+    def run(self, script: Any, keys: Words, arguments: Words, call: RunCommand) -> tuple[Exit, Any]:
         """Run a script, whose commands go to `call`. Return how it ended, and the result."""
         if self._lua.get_memory_used() > MAX_GARBAGE_BYTES:
             self._collect_garbage()
@@ -112,11 +108,9 @@ class Interpreter:
         if missing is not None:
             return _refused(unsupported(text_of(missing), f"{LIBRARIES}; do without it"))
         if not is_ok and result == OUT_OF_MEMORY:
-            return ScriptOutcome.EXCEEDED, None
+            return Exit.EXCEEDED, None
         try:
-            return ScriptOutcome.DONE, (self._values.to_reply if is_ok else self._values.to_error)(
-                result
-            )
+            return Exit.DONE, (self._values.to_reply if is_ok else self._values.to_error)(result)
         except ConversionError as error:
             return _refused(Refusal(f"ERR the script's reply is invalid: {error}"))
 
@@ -126,9 +120,7 @@ class Interpreter:
         try:
             reply = self._call(self._values.to_words(arguments))
         except (Refusal, NeedsRead) as stop:
-            self._stop = (
-                _refused(stop) if isinstance(stop, Refusal) else (ScriptOutcome.NEEDS_READ, None)
-            )
+            self._stop = _refused(stop) if isinstance(stop, Refusal) else (Exit.NEEDS_READ, None)
             return None
         except CommandError as error:
             reply = error
@@ -164,8 +156,8 @@ class Interpreter:
         return self._lua.execute(WRAPPER, unlimited, limit, name="@sandbox")
 
 
-def _refused(refusal: Refusal) -> tuple[ScriptOutcome, bytes]:
-    return ScriptOutcome.REFUSED, bytes_of(str(refusal))
+def _refused(refusal: Refusal) -> tuple[Exit, bytes]:
+    return Exit.REFUSED, bytes_of(str(refusal))
 
 
 def _sha1hex(text: bytes) -> bytes:

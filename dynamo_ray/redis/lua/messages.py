@@ -35,11 +35,11 @@ class Inputs(NamedTuple):
     wall_s: float
 
 
-class ScriptOutcome(IntEnum):
+class Exit(IntEnum):
     """How a script has ended.
 
-    The request is (CPU time left, source, Inputs or None to only compile). The answer is (End, its
-    result, the key's `Cell.save()` if it has changed, CPU time used).
+    The request is (CPU time left, source, Inputs or None to only compile). The answer is (outcome,
+    its result, the key's `Cell.save()` if it has changed, CPU time used).
     """
 
     DONE = auto()  # with the script's reply

@@ -1,7 +1,7 @@
 """Runs a script in another process, on a copy of its key, and adopts the key's new state.
 
 A single call such as `string.find` can run for hours or overflow the C stack, and nothing can
-interrupt it. So Lua has a process of its own (lua_workers.py), which the kernel ends at its limits.
+interrupt it. So Lua has a process of its own (workers.py), which the kernel ends at its limits.
 The script's commands run there too, because a round trip costs as much as ten of them.
 """
 
@@ -17,7 +17,7 @@ from dynamo_ray.redis.logic.budget import MAX_SCRIPT_S, Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError, NeedsRead, Refusal
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.lua import workers
-from dynamo_ray.redis.lua.messages import MAX_MEMORY_BYTES, NO_MEMORY_EXIT, Inputs, ScriptOutcome
+from dynamo_ray.redis.lua.messages import MAX_MEMORY_BYTES, NO_MEMORY_EXIT, Exit, Inputs
 from dynamo_ray.redis.lua.workers import WorkerEndedError
 from dynamo_ray.redis.replies import Reply, Status, text_of
 
@@ -73,11 +73,11 @@ def _outcome(source: bytes, inputs: Inputs | None, budget: Budget) -> tuple[Repl
     with budget:
         outcome, result, changed, cpu_s = _ask(left_s, source, inputs)
         budget.add_script(cpu_s)
-        if outcome == ScriptOutcome.DONE:
+        if outcome == Exit.DONE:
             return _from_message(result), changed
-    if outcome == ScriptOutcome.NEEDS_READ:
+    if outcome == Exit.NEEDS_READ:
         raise NeedsRead
-    raise Refusal(STOPPED if outcome == ScriptOutcome.EXCEEDED else text_of(result, len(result)))
+    raise Refusal(STOPPED if outcome == Exit.EXCEEDED else text_of(result, len(result)))
 
 
 def _ask(left_s: float, source: bytes, inputs: Inputs | None) -> list[Any]:
@@ -87,13 +87,13 @@ def _ask(left_s: float, source: bytes, inputs: Inputs | None) -> list[Any]:
             return workers.ask(left_s, source, inputs)
         except (WorkerEndedError, OSError) as error:
             if isinstance(error, WorkerEndedError) and error.code in AT_A_LIMIT:
-                return [ScriptOutcome.EXCEEDED, None, None, left_s]
+                return [Exit.EXCEEDED, None, None, left_s]
             cause = str(error)
             _log.warning("the process for Redis scripts has failed: %s", cause)
             if not isinstance(error, (WorkerEndedError, ConnectionError)):
                 break
     text = f"ERR the process for scripts has failed ({cause}); retry, and see the coordinator's log"
-    return [ScriptOutcome.REFUSED, text.encode(), None, left_s]
+    return [Exit.REFUSED, text.encode(), None, left_s]
 
 
 def _from_message(reply: Any) -> Reply:

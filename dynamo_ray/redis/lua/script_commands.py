@@ -1,4 +1,4 @@
-"""Runs the commands of a script on the cell of its key. This happens in the script's process."""
+"""Runs the Redis commands that a script calls, on a copy of its key in the script's process."""
 
 from __future__ import annotations
 

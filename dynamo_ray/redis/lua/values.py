@@ -1,6 +1,6 @@
 """Converts between Lua values, Redis replies and JSON, by the rules that Redis has for scripts.
 
-A script's own reply has the form that lua_messages.py describes.
+A script's own reply has the form that messages.py describes.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     coordinator ─starts─► fork server ─forks─► worker
 
-The fork server (lua_process.py) loads the code once. So a worker that the kernel has ended is
+The fork server (fork_server.py) loads the code once. So a worker that the kernel has ended is
 replaced within milliseconds, and by the same release, even if another has been installed since.
 """
 

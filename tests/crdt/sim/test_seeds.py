@@ -29,7 +29,7 @@ def test_node_may_mint_a_retry_whose_unsynced_record_it_lost_in_a_power_loss():
     assert result.ok, result.report()
 
 
-def test_single_copy_survives_the_loss_of_its_receiver_while_the_move_is_published():
+def test_single_copy_survives_the_loss_of_the_target_while_its_transfer_is_published():
     result = run_shared_seed(516, burst_share=0.0)
     assert result.ok, result.report()
 

@@ -37,7 +37,7 @@ def test_workload_finds_a_coordinator_that_ignores_a_conflict(monkeypatch):
     ],
 )
 @pytest.mark.parametrize("damaged", [False, True])
-def test_checkers_judge_two_calls_in_a_row(first, second, wrong, damaged):
+def test_checkers_accept_only_valid_answers_to_two_consecutive_calls(first, second, wrong, damaged):
     batches = [Batch("a", [7], 1, 2, first), Batch("b", [7], 3, 4, second)]
     assert [one.checker for one in check_first_seen(batches, [], damaged) if not one.ok] == wrong
 
