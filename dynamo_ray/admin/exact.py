@@ -73,7 +73,7 @@ class Values:
             with self._writes.ids(len(rows)) as ids:
                 results = list(zip(rows, await self._sent(rows, ids, deadline), strict=True))
             answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
-            done.update(row.key for row, one in answered if one.end == Outcome.DONE)
+            done.update(row.key for row, one in answered if one.outcome == Outcome.DONE)
             # Ids are rejected if this client's time was behind. It is now corrected, so retry.
             rows = [row for row, one in results if isinstance(one, ForgottenError)]
         return done

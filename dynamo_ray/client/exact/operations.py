@@ -30,7 +30,7 @@ EXACT_KEY_COST = 8
 
 
 class ExactResult(NamedTuple):
-    end: int  # the status code
+    outcome: int  # an Outcome, which is 0 for DONE
     version: int
     value: bytes | None
     left_ms: int

@@ -126,8 +126,8 @@ class ExactWriter:
 
 
 def _error_of(result: ExactResult, write: ExactWrite, key: Key) -> DynamoError | None:
-    if result.end == Outcome.REFUSED:
+    if result.outcome == Outcome.REFUSED:
         return ConditionFailedError(result.version, result.value, write.condition, key)
-    if result.end == Outcome.NO_NUMBER:
+    if result.outcome == Outcome.NO_NUMBER:
         return NotANumberError(result.version, result.value, key)
     return None

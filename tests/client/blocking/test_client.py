@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.client import async_client as client_module
+from dynamo_ray.client import base as client_module
 from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.client.update_queue import HOLD_S
