@@ -394,7 +394,7 @@ def target_loses_power_after_a_move(roles: Roles) -> list[Fault]:
 
 
 def target_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
-    """Cut off and restart a slot's receiver after `TransferCommitted`, before it learns that it owns it."""
+    """Cut off and restart a slot's target after the commit, before it learns that it owns it."""
     at = ("n1", "TransferCommitted", 1)
     links = [(a, b) for one in ("n1", "c1", "c2") for a, b in ((one, "n2"), ("n2", one))]
     cuts = [Fault("cut", a, for_us=3000 * MS, other=b, after=at) for a, b in links]

@@ -44,7 +44,7 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_acceptor_id(acceptor_ids: bytes, index: int, suffix: bytes) -> bytes:
-    """Return a partition's `acceptor_ids` (vote history ids) with a new line for its `index`-th slot."""
+    """Return a partition's `acceptor_ids` with a new id for its `index`-th slot."""
     (number,) = NUMBER.unpack_from(acceptor_id_of(acceptor_ids, index))
     start = ACCEPTOR_ID_BYTES * index
     return (

@@ -15,7 +15,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
-from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views
+from dynamo_ray.core.membership.membership import Key, View, merge_views
 from dynamo_ray.core.values import value
 
 BUCKETS = 64
@@ -136,19 +136,27 @@ def _missing_entries(view: Mapping[Any, Any], other: Mapping[Any, Any]) -> dict[
     }
 
 
+def _texts(view: View) -> Iterator[tuple[Key | int | bytes, str]]:
+    """Yield each entry's key, and the text that is hashed. All releases must use the same text."""
+    for key, record in view.records.items():
+        yield key, repr(("records", key, record.to_row()))
+    for slot, (generation, owner) in view.slots.items():
+        yield slot, f"('slots', {slot}, Slot(generation={generation}, owner={owner!r}))"
+    for slot, (generation, stamp, target) in view.transfer_requests.items():
+        request = f"TransferRequest(generation={generation}, stamp={stamp!r}, receiver={target!r})"
+        yield slot, f"('transfer_requests', {slot}, {request})"
+    for node, replacement in view.removals.items():
+        yield node, repr(("ends", node, replacement))
+
+
 def _rows(view: View) -> Iterator[tuple[int, int]]:
-    for name in _PARTS:
-        for key, entry in getattr(view, name).items():
-            row = entry.to_row() if isinstance(entry, MemberRecord) else entry
-            text = repr((name, key, row)).encode()
-            yield (
-                _bucket(key),
-                int.from_bytes(blake2b(text, digest_size=DIGEST_BYTES).digest(), "big"),
-            )
+    for key, text in _texts(view):
+        hashed = blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
+        yield _bucket(key), int.from_bytes(hashed, "big")
 
 
 @lru_cache(maxsize=1 << 16)
-def _bucket(key: Any) -> int:
+def _bucket(key: Key | int | bytes) -> int:
     if isinstance(key, int):
         return key % BUCKETS  # a slot and its transfer request share a bucket
     return blake2b(repr(key).encode(), digest_size=1).digest()[0] % BUCKETS

@@ -185,7 +185,7 @@ class Stage(World):
         node.start()
 
     def replace(self, old: int, replacement: int, tells: Sequence[int] = ()) -> None:
-        """Replace node `old` with `replacement`. Only the heir and the nodes in `tells` learn of it."""
+        """Replace node `old` with `replacement`. Only that and the nodes in `tells` learn of it."""
         end = View(removals={self.nodes[old].node: self.nodes[replacement].node})
         for number in (replacement, *tells):
             self.nodes[number].learn(end)

@@ -913,16 +913,14 @@ def brief(message: Any) -> str:
             message.keys, message.ballots, message.contents, message.acceptor_ids, strict=True
         )
         rows = [
-            f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {acceptor_ids(under)}"
+            f"{key.decode()} {ballot(b)} {'' if c is None else c[:1] + c[-3:]} {ids(under)}"
             for key, b, c, under in asked
         ]
     elif isinstance(message, Voted):
         told = zip(
             message.done, message.accepted, message.promised, message.acceptor_ids, strict=True
         )
-        rows = [
-            f"{d} has {ballot(a)} promised {ballot(p)} {acceptor_ids(li)}" for d, a, p, li in told
-        ]
+        rows = [f"{d} has {ballot(a)} promised {ballot(p)} {ids(li)}" for d, a, p, li in told]
     else:
         return f"{message}"[:300]
     return f"{name} {'; '.join(rows)}"
@@ -933,10 +931,10 @@ def ballot(data: bytes) -> str:
     if not data:
         return "-"
     node = data[-4:].decode("ascii", "replace").lstrip("0") or "0"
-    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{acceptor_ids(data[:-16])}"
+    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{ids(data[:-16])}"
 
 
-def acceptor_ids(data: bytes) -> str:
+def ids(data: bytes) -> str:
     """Format the lines of a partition as comma-separated `number.id` pairs."""
     each = [data[at : at + 12] for at in range(0, len(data), 12)]
     return ",".join(f"{int.from_bytes(o[:4], 'big')}.{int.from_bytes(o[4:], 'big')}" for o in each)

@@ -19,9 +19,11 @@ from dynamo_ray.core.membership.gossip import (
     Digests,
     Gossip,
     News,
+    _rows,
     missing_entries,
 )
 from dynamo_ray.core.membership.membership import (
+    MemberRecord,
     Slot,
     TransferRequest,
     View,
@@ -132,3 +134,16 @@ def rounds_until_all_know(count: int, seed: int) -> int:
 def test_change_reaches_all_members_in_logarithmic_rounds(count: int) -> None:
     """benchmarks/gossip.py measures the same growth in more detail."""
     assert max(rounds_until_all_know(count, seed) for seed in range(5)) <= count.bit_length()
+
+
+def test_digests_of_a_view_do_not_change_between_releases() -> None:
+    record = MemberRecord(b"i", 1, b"node0001", "node", "n1", "host", 7)
+    view = View(
+        {record.key: record}, {3: Slot(1, b"a")}, {4: TransferRequest(2, b"s", b"b")}, {b"c": b"d"}
+    )
+    assert list(_rows(view)) == [
+        (9, 14903957911357433790),
+        (3, 381910282126872811),
+        (4, 4827122570525728142),
+        (57, 12716130499003430514),
+    ]
