@@ -27,7 +27,8 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partitions_of
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.messages.messages import Merge, Mint, Persist
+from dynamo_ray.core.messages.effects import Persist
+from dynamo_ray.core.messages.messages import Merge, Mint
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica

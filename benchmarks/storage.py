@@ -41,7 +41,8 @@ from benchmarks.floor import machine  # noqa: E402
 from benchmarks.report import Round, number  # noqa: E402
 from benchmarks.workloads import Keyspace, Workload  # noqa: E402
 from dynamo_ray.core.membership.ring import partition_of  # noqa: E402
-from dynamo_ray.core.messages.messages import Mint, Persist  # noqa: E402
+from dynamo_ray.core.messages.effects import Persist  # noqa: E402
+from dynamo_ray.core.messages.messages import Mint  # noqa: E402
 from dynamo_ray.core.replica.replica import Replica  # noqa: E402
 from dynamo_ray.core.settings import Settings  # noqa: E402
 from dynamo_ray.core.versions.version import LENGTH_AT, PAYLOAD_AT, PUT_ID_AT  # noqa: E402

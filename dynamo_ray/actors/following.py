@@ -17,8 +17,8 @@ from dynamo_ray.actors.placement import short_waits
 from dynamo_ray.actors.ray_cluster.presence import Presence
 from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.membership.following import (
-    Effect,
     Follower,
+    FollowerEffect,
     Publish,
     SetWeight,
     StartNode,
@@ -147,7 +147,7 @@ class FollowingLoop:
         placement = placement.learn(fleet.merged(placement.view, statuses.values()))
         return replace(seen, placement=placement, statuses=statuses)
 
-    def _perform(self, effect: Effect, seen: Observation) -> None:
+    def _perform(self, effect: FollowerEffect, seen: Observation) -> None:
         cluster, statuses = self._cluster, seen.statuses
         match effect:
             case StartNode(new):

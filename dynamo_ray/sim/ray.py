@@ -10,8 +10,8 @@ from itertools import product
 from typing import Any
 
 from dynamo_ray.core.membership.following import (
-    Effect,
     Follower,
+    FollowerEffect,
     Publish,
     SetWeight,
     StartNode,
@@ -165,7 +165,7 @@ class SimRay:
         machines = {name: one for name, one in self.machines.items() if self.reaches(name)}
         return Observation(placement, machines, {*self.draining}, statuses, REPLACE_AFTER_S)
 
-    def _perform(self, host: Host, effect: Effect, view: View) -> None:
+    def _perform(self, host: Host, effect: FollowerEffect, view: View) -> None:
         cluster, answering = self.cluster, self._answering(host)
         match effect:
             case StartNode(new) if new.name not in cluster.members and self.reaches(new.machine):

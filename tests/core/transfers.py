@@ -14,11 +14,17 @@ from typing import Any
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.epochs import ExchangeViews
-from dynamo_ray.core.messages.messages import Merge, Mint, Persist, Wake
-from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
-from dynamo_ray.core.repair.transfer_source import Publish
-from dynamo_ray.core.repair.transfer_target import Grant
+from dynamo_ray.core.messages.effects import (
+    ExchangeViews,
+    Grant,
+    Persist,
+    Publish,
+    SendReply,
+    SendToPeer,
+    Wake,
+)
+from dynamo_ray.core.messages.messages import Merge, Mint
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from tests.core.histories import dot, incarnation, node_id, placement, state, version

@@ -17,11 +17,11 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.effects import SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Vote
 from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES, encode_read_reply
-from dynamo_ray.core.node.node import SendReply
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import compiled_node, new_map
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack

@@ -16,9 +16,10 @@ import pytest
 
 from dynamo_ray import native
 from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
+from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
-from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted, Persist
-from dynamo_ray.core.node.node import Fsync, Node, SendReply
+from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher, MerkleForest
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH

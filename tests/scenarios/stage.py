@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.membership.ring import Member, Ring
+from dynamo_ray.core.messages.effects import Persist, SendReply, SendToPeer
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -22,12 +23,11 @@ from dynamo_ray.core.messages.messages import (
     Merge,
     Mint,
     Minted,
-    Persist,
     PutDone,
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.messages.messages import Code, Mint, Refused, Reply
+from dynamo_ray.core.messages.effects import Reply
+from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.core.settings import MIB, settings_from
 from dynamo_ray.errors import BatchError, OperationTimeoutError, OverloadedError
 from dynamo_ray.native import ENVIRONMENT

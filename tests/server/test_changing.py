@@ -12,10 +12,10 @@ import pytest
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member, partition_of
+from dynamo_ray.core.messages.effects import Grant
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, TransferCommitted
 from dynamo_ray.core.repair.rebuild import Rebuild
-from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms
@@ -361,7 +361,7 @@ def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
             await join(cluster, "n5")
             await balanced(cluster)
             before = cluster.nodes["n1"].ring.epoch
-            await until(lambda: all(s.storage.is_saved(s.view) for s in cluster.nodes.values()))
+            await until(lambda: all(s.node.is_view_saved for s in cluster.nodes.values()))
             newcomer = next(m for m in cluster.nodes["n5"].ring.members if m.name == "n5")
             await cluster.kill_all()
             await start(cluster, newcomer, View())

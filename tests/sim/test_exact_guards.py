@@ -19,7 +19,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan

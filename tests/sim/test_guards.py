@@ -20,16 +20,8 @@ from dynamo_ray.core.coordination import coordinator, get, minted_keys, put, req
 from dynamo_ray.core.membership import slots
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Fetch,
-    Fetched,
-    Merge,
-    Mint,
-    Refused,
-    Reply,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Reply, Send
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Mint, Refused
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compared,

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.coordination import concurrency_limit, fairness
-from dynamo_ray.core.messages.messages import Persist
+from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.replica import key_index
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.version import siblings

@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.messages import Code, Mint, Minted, Persist, Reply
+from dynamo_ray.core.messages.effects import Persist, Reply
+from dynamo_ray.core.messages.messages import Code, Mint, Minted
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import DELTA_THRESHOLD, Replica
 from dynamo_ray.core.settings import Settings

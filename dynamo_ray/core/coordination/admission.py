@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
+from dynamo_ray.core.messages.messages import ClientGet, Code, Refused
+from dynamo_ray.core.messages.unions import ClientRequest, Message
 from dynamo_ray.core.settings import Limits
 
 EXPIRED = Refused(Code.EXPIRED, "the request timed out before the coordinator could start it")
 
 
 def refusal(
-    message: Any, is_late: bool, waiting: int, limits: Limits, has_share: bool = False
+    message: Message, is_late: bool, waiting: int, limits: Limits, has_share: bool = False
 ) -> Refused | None:
     """Return the reason to refuse a client's request, or None if the request is accepted.
 
@@ -21,7 +19,7 @@ def refusal(
     """
     if is_late:
         return EXPIRED
-    if not isinstance(message, ClientPut | ClientGet | ClientExact):
+    if not isinstance(message, ClientRequest):
         return Refused(Code.BAD_REQUEST, f"expected a client request, got {type(message).__name__}")
     count = len(message.keys)
     if count > limits.batch_keys:

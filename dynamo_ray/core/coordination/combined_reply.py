@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from dynamo_ray.core.coordination.rerouting import Part
-from dynamo_ray.core.messages.messages import Fetched, Merged, Send
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Fetched, Merged
+from dynamo_ray.core.messages.unions import DataRequest, NodeReply
 from dynamo_ray.core.values import value
 
 
@@ -17,36 +18,43 @@ class Failed:
     maybe_applied: bool
 
 
-class CombinedReply:
-    __slots__ = ("_ends", "_open", "send")
+CallResult = NodeReply | Failed
 
-    def __init__(self, send: Send) -> None:
+
+class CombinedReply:
+    __slots__ = ("_open", "_results", "send")
+
+    def __init__(self, send: Send[DataRequest]) -> None:
         self.send = send
         self._open = 1
-        self._ends: list[tuple[Part, Any]] = []
+        self._results: list[tuple[Part, CallResult]] = []
 
     def add(self, parts: Sequence[Part]) -> None:
         self._open += len(parts) - 1
 
-    def on_end(self, part: Part, result: Any) -> Any:
+    def on_end(self, part: Part, result: CallResult) -> CallResult | None:
         """Record the reply or failure of one part of a message that was split across nodes.
 
         Returns the combined result once all parts have finished, and None before that.
         """
-        self._ends.append((part, result))
+        self._results.append((part, result))
         self._open -= 1
         if self._open:
             return None
-        bad = [result for _, result in self._ends if not isinstance(result, Merged | Fetched)]
+        bad = [result for _, result in self._results if not isinstance(result, Merged | Fetched)]
         if bad:
-            return bad[0] if len(bad) == len(self._ends) else Failed(True)
-        if isinstance(self._ends[0][1], Merged):
+            return bad[0] if len(bad) == len(self._results) else Failed(True)
+        if isinstance(self._results[0][1], Merged):
             return Merged()
         return self._fetched(len(self.send.message.keys))
 
-    def _fetched(self, count: int) -> Fetched:
+    def _fetched(self, count: int) -> Fetched | Failed:
         states: list[bytes | None] = [None] * count
-        for part, end in self._ends:
-            for row, state in zip(part.rows or (), end.states, strict=True):
+        is_complete = True
+        for part, reply in self._results:
+            if not isinstance(reply, Fetched):
+                return Failed(True)
+            is_complete = is_complete and reply.complete
+            for row, state in zip(part.rows or (), reply.states, strict=True):
                 states[row] = state
-        return Fetched(states, all(end.complete for _, end in self._ends))
+        return Fetched(states, is_complete)

@@ -10,7 +10,6 @@ Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Ti
 from __future__ import annotations
 
 import math
-from typing import Any
 
 # Handling one key costs the cluster as much as handling this many bytes of a value (measured).
 KEY_COST = 1024
@@ -35,7 +34,7 @@ class ConcurrencyLimit:
         self.in_progress = 0
         self.took_s = 0.0  # moving average of the latency
         self._throughput = 0.0  # moving average of the throughput under load, in weight per second
-        self._min_rtt_s: dict[Any, float] = {}
+        self._min_rtt_s: dict[bool, float] = {}
 
     @property
     def has_room(self) -> bool:
@@ -59,16 +58,16 @@ class ConcurrencyLimit:
     def begin(self, weight: int) -> None:
         self.in_progress += weight
 
-    def on_answer(self, weight: int, kind: Any, took_s: float) -> None:
+    def on_answer(self, weight: int, is_read: bool, took_s: float) -> None:
         """Count a request as finished, and adapt the concurrency limit to its latency `took_s`.
 
-        `weight` is the request's estimated work, and `kind` distinguishes reads from writes.
+        `weight` is the request's estimated work.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if not 0 < took_s < math.inf:
             return  # no node was involved, or the coordinator is closing: there is no sample
-        self.on_latencies(kind, 1, took_s, took_s)
-        quickest_s = self._min_rtt_s[kind]
+        self.on_latencies(is_read, 1, took_s, took_s)
+        quickest_s = self._min_rtt_s[is_read]
         if in_progress < self.size / 2:
             return  # the limit was far from reached, so this sample says nothing about it
         self._throughput += (in_progress / took_s - self._throughput) / EWMA_SAMPLES
@@ -80,10 +79,10 @@ class ConcurrencyLimit:
         else:
             self.size = max(TARGET_QUEUED, self.size - step)
 
-    def on_latencies(self, kind: Any, count: int, quickest_s: float, mean_s: float) -> None:
+    def on_latencies(self, is_read: bool, count: int, quickest_s: float, mean_s: float) -> None:
         """Update the latency estimates with `count` answers, without adapting the limit."""
-        if 0 < quickest_s < self._min_rtt_s.get(kind, math.inf):
-            self._min_rtt_s[kind] = quickest_s
+        if 0 < quickest_s < self._min_rtt_s.get(is_read, math.inf):
+            self._min_rtt_s[is_read] = quickest_s
         self.took_s += (mean_s - self.took_s) * (1 - (1 - 1 / EWMA_SAMPLES) ** count)
 
     def on_ring(self) -> None:

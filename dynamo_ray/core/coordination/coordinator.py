@@ -8,9 +8,8 @@ read repair.
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import Any
 
-from dynamo_ray.core.coordination.combined_reply import Failed
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
@@ -22,7 +21,12 @@ from dynamo_ray.core.coordination.fairness import (
 from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, LeaseTotals
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
-from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
+from dynamo_ray.core.coordination.owner_calls import (
+    BaseCoordinator,
+    CoordinatorEffect,
+    ToClient,
+    ToNode,
+)
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import (
     GetRequest,
@@ -35,19 +39,10 @@ from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.messages import (
-    ClientGet,
-    Code,
-    Done,
-    Fetched,
-    GetOutcome,
-    Merge,
-    Merged,
-    Mint,
-    PutOutcome,
-    Refused,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
+from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.messages import ClientGet, Code, Fetched, Merge, Merged, Mint, Refused
+from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.settings import Durability
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
@@ -55,7 +50,7 @@ OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed;
 REPAIRER = "delayed repair"
 
 
-class Coordinator(BaseCoordinator[Operation]):
+class Coordinator(BaseCoordinator[Operation, Call]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
@@ -116,7 +111,7 @@ class Coordinator(BaseCoordinator[Operation]):
 
     def on_answered(
         self, request: FastPathRequest, found: int, count: int, now: float
-    ) -> list[Out]:
+    ) -> list[CoordinatorEffect]:
         if not request.is_put:
             self.missed.reads += count if request.kind == ClientGet.KIND else 0
             self._fairness.on_found(request.client, found, count)
@@ -124,7 +119,7 @@ class Coordinator(BaseCoordinator[Operation]):
         self._count_answered(request.client, request.weight, not request.is_put, took_s)
         return self.on_room(now, request.wall_ms)
 
-    def on_room(self, now: float, wall_ms: int) -> list[Out]:
+    def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Start queued requests, after the fast path has finished one."""
         if not self._fairness.waiting:
             return []
@@ -153,7 +148,7 @@ class Coordinator(BaseCoordinator[Operation]):
         # The first owner was not slow when a put began, or the fast path would not have taken it.
         return self._operations(request, frozenset())[1]
 
-    def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:
+    def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""
         before = {member.node for member in self.routing.ring.members}
         gone = before.difference(member.node for member in ring.members)
@@ -167,14 +162,14 @@ class Coordinator(BaseCoordinator[Operation]):
 
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
-    ) -> list[Out]:
+    ) -> list[CoordinatorEffect]:
         self.speculation.forget_slow(new)
         return super().on_suspected(suspected, new, now, wall_ms)
 
     def wakes_at(self) -> float | None:
         return self.speculation.wakes_at()
 
-    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         late = self.speculation.late(now, silence_s)
         self.speculation.forget_slow(self.routing.suspected | self._removed)
@@ -189,7 +184,7 @@ class Coordinator(BaseCoordinator[Operation]):
                 self._perform(operation, effects)
         return self._effects()
 
-    def on_tick(self, now: float, wall_ms: int) -> list[Out]:
+    def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         out = super().on_tick(now, wall_ms)
         self.speculation.on_tick(now)
         for operation in list(self._groups):
@@ -205,9 +200,11 @@ class Coordinator(BaseCoordinator[Operation]):
         for operation in self._split(QueuedRequest(REPAIRER, None, get, deadline))[1]:
             self._begin(operation)
 
-    def _without_recent(self, operation: Operation, effects: Sequence[Send | Done]) -> list[Any]:
+    def _without_recent(
+        self, operation: Operation, effects: Sequence[OperationEffect]
+    ) -> list[OperationEffect]:
         """Return a get's last effects without the read repairs that can wait."""
-        left: list[Any] = []
+        left: list[OperationEffect] = []
         for effect in effects:
             if not isinstance(effect, Send) or not isinstance(effect.message, Merge):
                 left.append(effect)
@@ -221,6 +218,7 @@ class Coordinator(BaseCoordinator[Operation]):
     def _operations(
         self, request: QueuedRequest, slow: frozenset[bytes]
     ) -> tuple[RowResults, list[Operation]]:
+        assert not isinstance(request.message, ClientExact)
         results = request_of(request.message, self.routing, slow)
         groups = results.groups
         return results, [Operation(request, results, group, self.routing) for group in groups]
@@ -233,7 +231,7 @@ class Coordinator(BaseCoordinator[Operation]):
         for group in groups:
             self._begin(Operation(before.request, before.results, group, self.routing))
 
-    def _split_put(self, operation: Operation, send: Send) -> None:
+    def _split_put(self, operation: Operation, send: Send[DataRequest]) -> None:
         """Regroup a batch of puts by owner, after a ring change gave its keys different owners."""
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
@@ -263,13 +261,13 @@ class Coordinator(BaseCoordinator[Operation]):
             self._fairness.on_found(operation.request.client, found, len(group.rows))
         self._answer_if_done(operation.request, results)
 
-    def _perform(self, operation: Operation, effects: Sequence[Send | Done]) -> None:
+    def _perform(self, operation: Operation, effects: Sequence[OperationEffect]) -> None:
         machine, now = operation.state_machine, self._now
         ring, suspected = self.routing.ring, self.routing.suspected
         is_closed, may_send = machine.closed, now < operation.end
         if is_closed and isinstance(machine, Get) and operation.request.client is not REPAIRER:
             effects = self._without_recent(operation, effects)
-        unsent: list[Send] = []
+        unsent: list[Send[DataRequest]] = []
         for effect in effects:
             if isinstance(effect, Done):
                 self._on_done(operation, effect.outcome)
@@ -318,18 +316,18 @@ class Coordinator(BaseCoordinator[Operation]):
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
 
-    def _handle(self, operation: Operation, call: int, sent: Call, end: Any) -> None:
-        if isinstance(end, Failed):
+    def _handle(self, operation: Operation, call: int, sent: Call, result: CallResult) -> None:
+        if isinstance(result, Failed):
             self.speculation.on_end(call)
         else:
-            self.speculation.on_reply(call, sent.node, end, self._now)
-            if sent.node in self._removed and isinstance(end, Merged | Fetched):
+            self.speculation.on_reply(call, sent.node, result, self._now)
+            if sent.node in self._removed and isinstance(result, Merged | Fetched):
                 # The node was removed: its replacement gets the request.
-                end = OWNERS_CHANGED
-        if isinstance(end, Refused) and end.code == Code.OTHER_EPOCH:
+                result = OWNERS_CHANGED
+        if isinstance(result, Refused) and result.code == Code.OTHER_EPOCH:
             self._exchange(operation, sent)
         else:
-            self._on_answer(operation, sent, end)
+            self._on_answer(operation, sent, result)
 
     def _resume(self, operation: Operation, sent: Call) -> None:
         ring = self.routing.ring
@@ -347,18 +345,18 @@ class Coordinator(BaseCoordinator[Operation]):
         for node in sorted({sent.send.node for sent in calls}):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
-    def _on_answer(self, operation: Operation, sent: Call, end: Any) -> None:
+    def _on_answer(self, operation: Operation, sent: Call, result: CallResult) -> None:
         if sent.combined is not None:
-            end = sent.combined.on_end(sent.part, end)
-            if end is None:
+            if (combined := sent.combined.on_end(sent.part, result)) is None:
                 return
-        is_expired = isinstance(end, Refused) and end.code == Code.EXPIRED
+            result = combined
+        is_expired = isinstance(result, Refused) and result.code == Code.EXPIRED
         is_over = operation.is_waited_for and operation.deadline <= self._now
         if is_expired and is_over and not operation.is_obsolete(sent.send):
             # The operation's own deadline has passed, so this refusal does not indicate overload.
             effects = operation.state_machine.on_deadline()
         else:
-            effects = operation.on_end(sent.send, end)
+            effects = operation.on_end(sent.send, result)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:
                 self._count_missed(operation, operation.state_machine)
         self._perform(operation, effects)

@@ -9,18 +9,24 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.coordination.combined_reply import Failed
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.exact_results import ExactResults
 from dynamo_ray.core.coordination.fairness import QueuedRequest
-from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, KeyGroup, Out, ToNode
+from dynamo_ray.core.coordination.owner_calls import (
+    BaseCoordinator,
+    CoordinatorEffect,
+    KeyGroup,
+    ToNode,
+)
 from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import too_old_for
-from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, TRANSIENT, Code, Failure, Refused
+from dynamo_ray.core.messages.unions import NodeReply
 
 PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
@@ -91,7 +97,7 @@ def _severity(why: Failure) -> tuple[bool, int, int]:
     return why.code not in TRANSIENT, why.code, why.received
 
 
-class ExactRequests(BaseCoordinator[RowGroup]):
+class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.has_quorum_reads = False
@@ -102,7 +108,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
     def wakes_at(self) -> float | None:
         return min(self._paused.values(), default=None)
 
-    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         for request in [request for request, at in self._paused.items() if at <= now]:
             del self._paused[request]
@@ -110,7 +116,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             self._send_to_next(request)
         return self._effects()
 
-    def on_tick(self, now: float, wall_ms: int) -> list[Out]:
+    def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Fail timed-out operations, with "outcome unknown" if they may still take effect."""
         out = super().on_tick(now, wall_ms)
         # If the first replies disagree, wait only briefly for the others: their owners may hang.
@@ -122,6 +128,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
 
     def _split(self, request: QueuedRequest) -> tuple[ExactResults, list[RowGroup]]:
         message, ring = request.message, self.routing.ring
+        assert isinstance(message, ClientExact)
         spare_s = min(MARGIN_S, (request.deadline - self._now) / 4)
         partitions = partitions_of(message.keys, ring.partitions)
         results = ExactResults(message, self._limits, partitions, request.deadline - spare_s)
@@ -151,15 +158,15 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             call = self._new_call(group, ReadCall(owner, group.read), "fetch", message)
             self._out.append(ToNode(owner, call, message, group.deadline - self._now, group.epoch))
 
-    def _on_read(self, group: RowGroup, read: QuorumRead, end: Any) -> None:
+    def _on_read(self, group: RowGroup, read: QuorumRead, result: CallResult | None) -> None:
         if read.is_over:
             return
-        read.on_end(end)
+        read.on_end(result)
         if not read.is_over:
             return
         for row, agreed in read.agreed.items():
             group.results.end_read(row, agreed)
-        if group.request.steps is not None and end is not None and read.has_majority:
+        if group.request.steps is not None and result is not None and read.has_majority:
             for call in group.calls:
                 group.request.steps.on_unneeded(call)
         self._send_to_next(OwnerRequest(group, group.rows))
@@ -184,20 +191,20 @@ class ExactRequests(BaseCoordinator[RowGroup]):
         self._answer_if_done(group.request, results)
 
     def _handle(
-        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, end: Any
+        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, result: Any
     ) -> None:
         if isinstance(request, ReadCall):
-            self._on_read(group, request.read, end)
+            self._on_read(group, request.read, result)
             return
         failures: Sequence[Failure]
-        if isinstance(end, Failed):
-            lost = range(0 if end.maybe_applied else len(request.rows))
+        if isinstance(result, Failed):
+            lost = range(0 if result.maybe_applied else len(request.rows))
             failures = [Failure(at, Code.UNAVAILABLE, self._quorum, 0) for at in lost]
+        elif isinstance(result, ExactDone) and len(result.outcomes) == len(request.rows):
+            failures = result.failures
+            self._on_results(request, result)
         else:
-            failures = _failure_of_all(end, len(request.rows), group.results.message.kinds)
-            if not failures:
-                failures = end.failures
-                self._on_results(request, end)
+            failures = _failure_of_all(result, len(request.rows), group.results.message.kinds)
         for failure in failures:
             self._on_row_failure(request, failure)
         if request.is_awaited:
@@ -241,7 +248,8 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             results.copies[row] -= 1
             request.on_refused(failure)
 
-    def _resume(self, group: RowGroup, request: OwnerRequest) -> None:
+    def _resume(self, group: RowGroup, request: OwnerRequest | ReadCall) -> None:
+        assert isinstance(request, OwnerRequest)
         self._send_to_next(request)
 
     def _on_silent(self, group: RowGroup, calls: Sequence[OwnerRequest | ReadCall]) -> None:
@@ -302,14 +310,11 @@ class ExactRequests(BaseCoordinator[RowGroup]):
                 results.fail(row, why)
 
 
-def _failure_of_all(message: Any, count: int, kinds: Sequence[int]) -> list[Failure]:
-    """If an owner's reply is a refusal or malformed, return one failure per operation sent.
+def _failure_of_all(message: NodeReply, count: int, kinds: Sequence[int]) -> list[Failure]:
+    """Return one failure per operation sent, for an owner's refusal or malformed reply.
 
     `count` is the number of those operations, and `kinds` are those in the client's request.
-    Returns [] if `message` is a normal reply.
     """
-    if isinstance(message, ExactDone) and len(message.outcomes) == count:
-        return []
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):
         code, text = message.code, message.text

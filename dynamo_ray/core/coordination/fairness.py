@@ -8,6 +8,8 @@ from typing import Any
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.messages.effects import ReplyTo
+from dynamo_ray.core.messages.unions import ClientRequest
 
 QUANTUM = 64 * 1024
 LIGHT_BYTES = 16 * 1024
@@ -28,8 +30,8 @@ class QueuedRequest:
     def __init__(
         self,
         client: Hashable,
-        to: Any,
-        message: Any,
+        to: ReplyTo,
+        message: ClientRequest,
         deadline: float,
         start_by: float | None = None,
         steps: TraceRecorder | None = None,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Hashable
+from typing import NamedTuple
 
-from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.core.messages.messages import ClientPut
+from dynamo_ray.core.messages.unions import ClientReply, ClientRequest, NodeReply
 from dynamo_ray.core.values import value
 
 
@@ -14,8 +14,8 @@ from dynamo_ray.core.values import value
 class FastPathRequest:
     """A client request that the fast path has started. `message` is None until it is decoded."""
 
-    to: Any
-    message: ClientPut | ClientGet | ClientExact | None
+    to: Callable[[ClientReply], object]
+    message: ClientRequest | None
     kind: int
     client: Hashable
     deadline: float
@@ -60,7 +60,7 @@ class LeaseTotals(NamedTuple):
 class SentCall(NamedTuple):
     call: int
     at: float
-    reply: Any
+    reply: NodeReply | None
 
 
 # By node, message kind and first key; the groups of a request have no key in common.

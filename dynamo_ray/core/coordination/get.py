@@ -8,22 +8,12 @@ strict get fails. A sloppy get then reads from stand-ins too, and flags the valu
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route, StandIns
-from dynamo_ray.core.messages.messages import (
-    BUSY,
-    Code,
-    Done,
-    Failure,
-    Fetch,
-    Fetched,
-    GetOutcome,
-    Merge,
-    OperationEffect,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, Send
+from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge
+from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.merge import merge
 
 States = Sequence[bytes | None]
@@ -82,7 +72,7 @@ class Get:
         return effects + self._check()
 
     def on_refused(
-        self, node: bytes, code: int, request: Any = None, text: str = ""
+        self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
@@ -91,14 +81,14 @@ class Get:
         return self.on_failure(node)
 
     def on_failure(
-        self, node: bytes, maybe_applied: bool = True, request: Any = None
+        self, node: bytes, maybe_applied: bool = True, request: DataRequest | None = None
     ) -> list[OperationEffect]:
         if self.closed or node not in self._pending:
             return []
         self._pending.discard(node)
         return self._replace(node) + self._check()
 
-    def on_unsent(self, send: Send) -> list[OperationEffect]:
+    def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
         return self.on_failure(send.node, False)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:

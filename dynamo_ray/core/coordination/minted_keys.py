@@ -6,15 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
-from dynamo_ray.core.messages.messages import (
-    ALWAYS_REFUSED,
-    Code,
-    Failure,
-    Merge,
-    Mint,
-    Minted,
-    PutOutcome,
-)
+from dynamo_ray.core.messages.effects import PutOutcome
+from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from dynamo_ray.core.coordination.combined_reply import CombinedReply, Failed
+from dynamo_ray.core.coordination.combined_reply import CallResult, CombinedReply, Failed
 from dynamo_ray.core.coordination.fairness import QueuedRequest
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.owner_calls import KeyGroup
@@ -13,16 +13,9 @@ from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.rerouting import TRIES, Part, reroute
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Fetched,
-    Merged,
-    Mint,
-    Minted,
-    OperationEffect,
-    Refused,
-    Send,
-)
+from dynamo_ray.core.messages.effects import OperationEffect, Send
+from dynamo_ray.core.messages.messages import Code, Fetched, Merged, Mint, Minted, Refused
+from dynamo_ray.core.messages.unions import DataRequest
 
 
 class Call(NamedTuple):
@@ -33,7 +26,7 @@ class Call(NamedTuple):
     `combined` collects the replies of all those nodes.
     """
 
-    send: Send
+    send: Send[DataRequest]
     part: Part
     combined: CombinedReply | None = None
     tries: int = 1
@@ -79,19 +72,19 @@ class Operation(KeyGroup):
         # copy from counting for two owners.
         self.reached: dict[bytes, set[bytes]] = {}
 
-    def is_obsolete(self, send: Send) -> bool:
+    def is_obsolete(self, send: Send[DataRequest]) -> bool:
         if not isinstance(send.message, Mint):
             return False
         return not (isinstance(self.state_machine, Put) and self.state_machine.mints_at(send.node))
 
-    def parts(self, send: Send, ring: Ring) -> list[Part]:
+    def parts(self, send: Send[DataRequest], ring: Ring) -> list[Part]:
         if ring is not self.ring:
             parts = reroute(ring, self.owners, send.node, send.message)
             if parts and self._is_free(parts, send):
                 return parts
         return [Part(None, send.node, send.message, self.group.epoch)]
 
-    def must_split(self, send: Send, ring: Ring) -> bool:
+    def must_split(self, send: Send[DataRequest], ring: Ring) -> bool:
         message = send.message
         if ring is self.ring or not isinstance(message, Mint):
             return False
@@ -116,7 +109,7 @@ class Operation(KeyGroup):
         else:
             self.reached[node] = {meant}
 
-    def on_end(self, send: Send, reply: Any) -> list[OperationEffect]:
+    def on_end(self, send: Send[DataRequest], reply: CallResult) -> list[OperationEffect]:
         machine, node, message = self.state_machine, send.node, send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)
@@ -130,13 +123,15 @@ class Operation(KeyGroup):
         maybe_applied = reply.maybe_applied if isinstance(reply, Failed) else True
         return machine.on_failure(node, maybe_applied, message)
 
-    def _is_free(self, parts: Sequence[Part], send: Send) -> bool:
+    def _is_free(self, parts: Sequence[Part], send: Send[DataRequest]) -> bool:
         # The messages `parts` may replace `send` only if no node would count twice in the quorum.
         others = _held_by(parts) - _held_by([send])
         return all(self.reached.get(node, set()) <= {send.node} for node in others)
 
 
-def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> list[Call]:
+def calls_of(
+    send: Send[DataRequest], parts: Sequence[Part], before: Call | None = None
+) -> list[Call]:
     """Return a Call record for each of `parts`, the per-node pieces of the message `send`.
 
     If the parts are a retry, `before` is the earlier call that a node refused.
@@ -151,7 +146,7 @@ def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> l
     return [Call(send, part, combined, tries) for part in parts]
 
 
-def _held_by(sent: Iterable[Part | Send]) -> set[bytes]:
+def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:
     """Return the messages' recipients, plus the owners that any of them stand in for."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node

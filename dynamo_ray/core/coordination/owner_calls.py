@@ -12,10 +12,10 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_ray.core.coordination.admission import EXPIRED, refusal
-from dynamo_ray.core.coordination.combined_reply import Failed
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
 from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest, SentCall, SentCalls
@@ -24,7 +24,13 @@ from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
+from dynamo_ray.core.messages.unions import (
+    ClientReply,
+    ClientRequest,
+    CoordinatorRequest,
+    NodeReply,
+)
 from dynamo_ray.core.values import value
 
 
@@ -34,18 +40,20 @@ class ToNode:
 
     node: bytes
     call: int
-    message: Any
+    message: CoordinatorRequest
     timeout_s: float
     epoch: bytes
 
 
 @value
 class ToClient:
-    to: Any
-    message: Any
+    """Effect: send a client its reply, or the finished trace of its request."""
+
+    to: ReplyTo
+    message: ClientReply | TraceRecorder
 
 
-Out = ToNode | ToClient | ExchangeViews
+CoordinatorEffect = ToNode | ToClient | ExchangeViews
 
 
 class KeyGroup:
@@ -85,10 +93,18 @@ class KeyGroup:
         self.calls: dict[int, Any] = {}
 
 
+class Sent(Protocol):
+    """A coordinator's record of a request that it has sent to a node."""
+
+    @property
+    def node(self) -> bytes: ...
+
+
+S = TypeVar("S", bound=Sent)
 G = TypeVar("G", bound=KeyGroup)
 
 
-class BaseCoordinator(ABC, Generic[G]):
+class BaseCoordinator(ABC, Generic[G, S]):
     def __init__(self, routing: RoutingContext) -> None:
         self.routing = routing
         self.late_replies = 0
@@ -97,11 +113,11 @@ class BaseCoordinator(ABC, Generic[G]):
         self._unanswered = 0  # groups that a caller waits for
         self._by_call: dict[int, G] = {}
         self._last_call = 0
-        self._refused: dict[bytes, list[tuple[G, Any]]] = {}
+        self._refused: dict[bytes, list[tuple[G, S]]] = {}
         self._limit = ConcurrencyLimit()
         self._fairness = FairQueue()
         self._now, self._wall_ms = 0.0, 0
-        self._out: list[Any] = []
+        self._out: list[CoordinatorEffect] = []
 
     @property
     def in_flight(self) -> int:
@@ -109,14 +125,14 @@ class BaseCoordinator(ABC, Generic[G]):
 
     def on_request(
         self,
-        to: Any,
-        message: Any,
+        to: ReplyTo,
+        message: ClientRequest,
         expires: float,
         now: float,
         wall_ms: int,
         client: Hashable = None,
         steps: TraceRecorder | None = None,
-    ) -> list[Out]:
+    ) -> list[CoordinatorEffect]:
         """Start, queue or refuse a client's request, and return the effects.
 
         `to` is the reply address, and `expires` the deadline. `steps`, if given, records a trace.
@@ -143,27 +159,31 @@ class BaseCoordinator(ABC, Generic[G]):
         fairness.add(request)
         return self._effects()
 
-    def on_reply(self, call: int, message: Any, now: float, wall_ms: int) -> list[Out]:
+    def on_reply(
+        self, call: int, message: NodeReply, now: float, wall_ms: int
+    ) -> list[CoordinatorEffect]:
         if call not in self._by_call:
             self.late_replies += 1
             return []
         self._end_call(call, message, now, wall_ms)
         return self._effects()
 
-    def on_failure(self, call: int, maybe_applied: bool, now: float, wall_ms: int) -> list[Out]:
+    def on_failure(
+        self, call: int, maybe_applied: bool, now: float, wall_ms: int
+    ) -> list[CoordinatorEffect]:
         if call not in self._by_call:
             return []
         self._end_call(call, Failed(maybe_applied), now, wall_ms)
         return self._effects()
 
-    def on_exchanged(self, node: bytes, now: float, wall_ms: int) -> list[Out]:
+    def on_exchanged(self, node: bytes, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         for group, sent in self._refused.pop(node, ()):
             if group in self._groups:
                 self._resume(group, sent)
         return self._effects()
 
-    def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:
+    def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, ring=ring)
         self._limit.on_ring()
@@ -171,7 +191,7 @@ class BaseCoordinator(ABC, Generic[G]):
 
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
-    ) -> list[Out]:
+    ) -> list[CoordinatorEffect]:
         """Update the set of suspected nodes, and stop awaiting replies from the `new` ones."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
@@ -183,7 +203,7 @@ class BaseCoordinator(ABC, Generic[G]):
                 self._on_silent(group, list(silent.values()))
         return self._effects()
 
-    def on_tick(self, now: float, wall_ms: int) -> list[Out]:
+    def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         for request in self._fairness.late(now):
             self._refuse(request)
@@ -193,7 +213,7 @@ class BaseCoordinator(ABC, Generic[G]):
 
     def take_over(
         self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
-    ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
+    ) -> tuple[list[CoordinatorEffect], list[tuple[ToNode, SentCall]]]:
         """Continue a request on the slow path after the fast path has started it.
 
         `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
@@ -202,7 +222,7 @@ class BaseCoordinator(ABC, Generic[G]):
         # The state machines replay the request from the start. A call in `sent` is not sent again,
         # but is paired with the slow-path call that matches it.
         effects = deque(self._replay(request, sent))
-        out: list[Out] = []
+        out: list[CoordinatorEffect] = []
         awaited: list[tuple[ToNode, SentCall]] = []
         while effects:
             effect = effects.popleft()
@@ -218,7 +238,7 @@ class BaseCoordinator(ABC, Generic[G]):
         self._now, self._wall_ms, self._out = now, wall_ms, out
         return self._effects(), awaited
 
-    def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
+    def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[CoordinatorEffect]:
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
@@ -226,7 +246,7 @@ class BaseCoordinator(ABC, Generic[G]):
         while queued.waiting:
             self._start_next(queued)
 
-        def replied_at(effect: Out) -> float:
+        def replied_at(effect: CoordinatorEffect) -> float:
             earlier = sent.get(_key_of(effect)) if isinstance(effect, ToNode) else None
             return math.inf if earlier is None or earlier.reply is None else earlier.at
 
@@ -243,7 +263,7 @@ class BaseCoordinator(ABC, Generic[G]):
         """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
 
     @abstractmethod
-    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         """Handle due timers. `silence_s(node)` gives the seconds since that node's last message."""
 
     # ---- implemented separately for ordinary and exact keys
@@ -257,18 +277,18 @@ class BaseCoordinator(ABC, Generic[G]):
         """Send the first calls to the owners of a group of keys."""
 
     @abstractmethod
-    def _handle(self, group: G, call: int, sent: Any, end: Any) -> None:
-        """Handle a finished call to a node. `end` is the node's reply, or a Failed if none came.
+    def _handle(self, group: G, call: int, sent: S, result: CallResult) -> None:
+        """Handle a finished call to a node. `result` is the node's reply, or a Failed if none came.
 
         `call` is the call's number, and `sent` is the coordinator's record of what it sent.
         """
 
     @abstractmethod
-    def _resume(self, group: G, sent: Any) -> None:
+    def _resume(self, group: G, sent: S) -> None:
         """Resend a call that a node refused for its epoch, now that views have been exchanged."""
 
     @abstractmethod
-    def _on_silent(self, group: G, calls: Sequence[Any]) -> None:
+    def _on_silent(self, group: G, calls: Sequence[S]) -> None:
         """Try other nodes instead of waiting for `calls`, whose nodes are suspected to be down."""
 
     @abstractmethod
@@ -278,7 +298,7 @@ class BaseCoordinator(ABC, Generic[G]):
         A key that has no result by then is reported to the client with an error.
         """
 
-    def _effects(self) -> list[Out]:
+    def _effects(self) -> list[CoordinatorEffect]:
         """Start queued requests while the nodes have capacity, and return all pending effects."""
         fairness, limit = self._fairness, self._limit
         while fairness.waiting and limit.has_room:
@@ -346,9 +366,9 @@ class BaseCoordinator(ABC, Generic[G]):
     def _new_call(
         self,
         group: G,
-        sent: Any,
+        sent: S,
         kind: str,
-        message: Any,
+        message: CoordinatorRequest,
         is_awaited: bool = True,
         is_owner: bool = True,
     ) -> int:
@@ -361,14 +381,14 @@ class BaseCoordinator(ABC, Generic[G]):
             steps.on_sent(call, sent.node, is_owner, group, kind, message, self._now)
         return call
 
-    def _end_call(self, call: int, end: Any, now: float, wall_ms: int) -> None:
+    def _end_call(self, call: int, result: CallResult, now: float, wall_ms: int) -> None:
         self._now, self._wall_ms = now, wall_ms
         group = self._by_call.pop(call)
         if group.request.steps is not None:
-            group.request.steps.on_end(call, end, now)
-        self._handle(group, call, group.calls.pop(call), end)
+            group.request.steps.on_end(call, result, now)
+        self._handle(group, call, group.calls.pop(call), result)
 
-    def _exchange(self, group: G, sent: Any) -> None:
+    def _exchange(self, group: G, sent: S) -> None:
         waiting = self._refused.setdefault(sent.node, [])
         waiting.append((group, sent))
         if len(waiting) == 1:

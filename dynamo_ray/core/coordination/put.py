@@ -14,22 +14,13 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import Enum
 from itertools import islice
-from typing import Any
 
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT, MintedKeys
 from dynamo_ray.core.coordination.minting import MintAttempts
 from dynamo_ray.core.coordination.routing import Route, StandIns
-from dynamo_ray.core.messages.messages import (
-    BUSY,
-    Code,
-    Done,
-    Merge,
-    Mint,
-    Minted,
-    OperationEffect,
-    Send,
-    is_too_new,
-)
+from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
+from dynamo_ray.core.messages.messages import BUSY, Code, Merge, Mint, Minted, is_too_new
+from dynamo_ray.core.messages.unions import DataRequest
 
 
 class QuorumState(Enum):
@@ -146,9 +137,9 @@ class Put:
         return self._check_quorum()
 
     def on_refused(
-        self, node: bytes, code: int, request: Any = None, text: str = ""
+        self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
-        if is_too_new(code, request) and self.mints_at(node):
+        if isinstance(request, Mint) and is_too_new(code, request) and self.mints_at(node):
             return [Send(node, replace(request, again=False))]
         if code in BUSY:
             # Overload takes precedence over other reasons, because a retry may soon succeed.
@@ -165,7 +156,7 @@ class Put:
         return self.on_failure(node, False, request)
 
     def on_failure(
-        self, node: bytes, maybe_applied: bool = True, request: Any = None
+        self, node: bytes, maybe_applied: bool = True, request: DataRequest | None = None
     ) -> list[OperationEffect]:
         if self._phase is Phase.MINTING:
             return self._not_minted(node, maybe_applied)
@@ -175,7 +166,7 @@ class Put:
         effects = None if is_over else self._replace(node)
         return [] if effects is None else effects + self._check_quorum()
 
-    def on_unsent(self, send: Send) -> list[OperationEffect]:
+    def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
         if isinstance(send.message, Merge):
             return self.on_deferred(send.node)
         return self.on_failure(send.node, False, send.message)

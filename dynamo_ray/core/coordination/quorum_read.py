@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from dynamo_ray.core.coordination.combined_reply import CallResult
 from dynamo_ray.core.messages.exact import FetchedExact
 from dynamo_ray.core.messages.read_replies import AgreedValue, agreed_value, most_common
 
@@ -28,12 +29,12 @@ class QuorumRead:
     def has_majority(self) -> bool:
         return len(self.replies) >= self._quorum
 
-    def on_end(self, end: Any) -> None:
-        """Count an owner's reply, or end the attempt if `end` is anything else."""
-        if not isinstance(end, FetchedExact) or len(end.read_replies) != len(self.rows):
+    def on_end(self, result: CallResult | None) -> None:
+        """Count an owner's reply, or end the attempt if `result` is anything else."""
+        if not isinstance(result, FetchedExact) or len(result.read_replies) != len(self.rows):
             self.is_over = True
             return
-        self.replies.append(end)
+        self.replies.append(result)
         if self.has_majority:
             self._compare()
 

@@ -13,6 +13,7 @@ from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route, routes
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.membership.ring import Ring, partitions_of
+from dynamo_ray.core.messages.effects import GetOutcome, PutOutcome
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -20,10 +21,8 @@ from dynamo_ray.core.messages.messages import (
     Failure,
     Fetch,
     GetDone,
-    GetOutcome,
     Mint,
     PutDone,
-    PutOutcome,
     Refused,
     degraded_of,
 )

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo_ray.core.membership.ring import NodeId, Ring
 from dynamo_ray.core.messages.messages import COLUMNS, Merge, Mint, with_rows
+from dynamo_ray.core.messages.unions import DataRequest
 
 TRIES = 6
 
@@ -25,7 +26,7 @@ class Part(NamedTuple):
 
     rows: Sequence[int] | None
     node: NodeId
-    message: Any
+    message: DataRequest
     epoch: bytes
 
 
@@ -33,7 +34,7 @@ def reroute(
     ring: Ring,
     owners: tuple[NodeId, ...],
     meant_for: NodeId,
-    message: Any,
+    message: DataRequest,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
     """Readdress `message` after a ring change, to the nodes that now replace node `meant_for`.
@@ -59,8 +60,8 @@ def reroute(
 
 
 def _redirect(
-    present: tuple[NodeId, ...], owners: tuple[NodeId, ...], meant_for: NodeId, message: Any
-) -> tuple[NodeId, Any] | None:
+    present: tuple[NodeId, ...], owners: tuple[NodeId, ...], meant_for: NodeId, message: DataRequest
+) -> tuple[NodeId, DataRequest] | None:
     if meant_for in owners:
         node = present[owners.index(meant_for)]
         # A node that owned another slot gets its own message, and must not count twice.

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Any
 
-from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Failure
+from dynamo_ray.core.messages.messages import Code, Failure
+from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.settings import Limits
 
 QUEUE_TIMEOUT = (
@@ -18,7 +17,7 @@ QUEUE_TIMEOUT = (
 class RowResults(ABC):
     """Collects one result per key of a request. `left` holds the indexes of unfinished keys."""
 
-    def __init__(self, message: ClientPut | ClientGet | ClientExact, limits: Limits) -> None:
+    def __init__(self, message: ClientRequest, limits: Limits) -> None:
         self.left = set(range(len(message.keys)))
         self._failures: list[Failure] = []
         keys, most = message.keys, limits.key_bytes
@@ -46,5 +45,5 @@ class RowResults(ABC):
         return False
 
     @abstractmethod
-    def reply(self, wall_ms: int) -> Any:
+    def reply(self, wall_ms: int) -> ClientReply:
         """Return the reply to the client. Called once every key has a result."""

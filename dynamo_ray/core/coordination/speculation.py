@@ -12,9 +12,9 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from math import inf
-from typing import Any
 
 from dynamo_ray.core.messages.messages import Code, Merged, Minted, Refused
+from dynamo_ray.core.messages.unions import NodeReply
 
 QUANTILE = 0.99
 MIN_WAIT_S = 0.05  # shorter waits are normal jitter
@@ -90,7 +90,7 @@ class Speculation:
         heappush(self._timers, (now + late_s, call))
         return begin_s
 
-    def on_reply(self, call: int, node: bytes, message: Any, now: float) -> None:
+    def on_reply(self, call: int, node: bytes, message: NodeReply, now: float) -> None:
         # A full node acknowledges nothing, so it would otherwise count as slow until it has room.
         is_full = isinstance(message, Refused) and message.code in (Code.READ_ONLY, Code.NO_MEMORY)
         if isinstance(message, Minted | Merged) or is_full:

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any
 
-from dynamo_ray.core.coordination.combined_reply import Failed
-from dynamo_ray.core.coordination.get import merge_columns
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
+from dynamo_ray.core.coordination.get import States, merge_columns
 from dynamo_ray.core.messages.exact import FetchedExact
 from dynamo_ray.core.messages.messages import Code, Fetched, Minted, Refused
 from dynamo_ray.core.messages.read_replies import has_value
+from dynamo_ray.core.messages.unions import CoordinatorRequest
 
 # How long after the answer the trace waits for late replies, stand-ins and read repairs. This is
 # long enough to suspect a node that hangs and to send its copy to a stand-in.
@@ -23,7 +24,6 @@ HOLD_S = 1.0
 
 class TracedCall:
     __slots__ = (
-        "end",
         "ended_at",
         "group",
         "hint_for",
@@ -32,12 +32,19 @@ class TracedCall:
         "keys",
         "kind",
         "node",
+        "result",
         "sent_at",
         "suspected_at",
     )
 
     def __init__(
-        self, node: bytes, is_owner: bool, group: Hashable, kind: str, message: Any, now: float
+        self,
+        node: bytes,
+        is_owner: bool,
+        group: Hashable,
+        kind: str,
+        message: CoordinatorRequest,
+        now: float,
     ) -> None:
         self.node = node
         self.is_owner = is_owner
@@ -49,7 +56,7 @@ class TracedCall:
         self.sent_at = now
         self.suspected_at: float | None = None
         self.ended_at: float | None = None
-        self.end: Any = None
+        self.result: CallResult | None = None
 
 
 class TraceRecorder:
@@ -76,16 +83,16 @@ class TraceRecorder:
         is_owner: bool,
         group: Hashable,
         kind: str,
-        message: Any,
+        message: CoordinatorRequest,
         now: float,
     ) -> None:
         call = self._open_calls[number] = TracedCall(node, is_owner, group, kind, message, now)
         self._all_calls.append(call)
 
-    def on_end(self, number: int, end: Any, now: float) -> None:
+    def on_end(self, number: int, result: CallResult, now: float) -> None:
         call = self._open_calls.pop(number, None)
         if call is not None:
-            call.end, call.ended_at = end, now
+            call.result, call.ended_at = result, now
 
     def on_unneeded(self, number: int) -> None:
         self._open_calls[number].is_needed = False
@@ -112,7 +119,7 @@ class TraceRecorder:
         }
 
     def _row(
-        self, call: TracedCall, latest: dict[Hashable, Any], name: Callable[[bytes], str]
+        self, call: TracedCall, latest: dict[Hashable, States], name: Callable[[bytes], str]
     ) -> dict[str, Any]:
         row: dict[str, Any] = {
             "node": name(call.node),
@@ -129,37 +136,37 @@ class TraceRecorder:
             row["suspected_ms"] = self._ms(call.suspected_at)
         if call.ended_at is not None:
             row["until_ms"] = self._ms(call.ended_at)
-        if isinstance(call.end, Refused):
-            row["why"] = call.end.text or Code(call.end.code).name.lower().replace("_", " ")
-        if isinstance(call.end, Fetched):
-            pairs = list(zip(call.end.states, latest[call.group], strict=True))
+        if isinstance(call.result, Refused):
+            row["why"] = call.result.text or Code(call.result.code).name.lower().replace("_", " ")
+        if isinstance(call.result, Fetched):
+            pairs = list(zip(call.result.states, latest[call.group], strict=True))
             row["found"] = sum(state is not None for state, _ in pairs)
             row["behind"] = sum(state != newest for state, newest in pairs)
-        if isinstance(call.end, FetchedExact):
-            row["found"] = sum(map(has_value, call.end.read_replies))
+        if isinstance(call.result, FetchedExact):
+            row["found"] = sum(map(has_value, call.result.read_replies))
         return row
 
-    def _latest(self) -> dict[Hashable, Any]:
-        columns: dict[Hashable, list[Any]] = {}
+    def _latest(self) -> dict[Hashable, States]:
+        columns: dict[Hashable, list[States]] = {}
         for call in self._all_calls:
-            if isinstance(call.end, Fetched):
-                columns.setdefault(call.group, []).append(call.end.states)
-        return {group: merge_columns(some) for group, some in columns.items()}
+            if isinstance(call.result, Fetched):
+                columns.setdefault(call.group, []).append(call.result.states)
+        return {group: merge_columns(some) or () for group, some in columns.items()}
 
     def _ms(self, at: float) -> float:
         return round(1000 * (at - self._began), 3)
 
 
 def _outcome(call: TracedCall) -> str:
-    end = call.end
-    if end is None:
+    result = call.result
+    if result is None:
         if not call.is_needed:
             return "unneeded"
         return "sent" if call.kind == "repair" else "silent"  # no reply to a repair is awaited
-    if isinstance(end, Failed):
-        return "lost" if end.maybe_applied else "unreached"
-    if isinstance(end, Minted) and end.codes and Code.OK not in end.codes:
+    if isinstance(result, Failed):
+        return "lost" if result.maybe_applied else "unreached"
+    if isinstance(result, Minted) and result.codes and Code.OK not in result.codes:
         return "refused"
-    if isinstance(end, FetchedExact):
-        return "deferred" if None in end.read_replies else "fetched"
-    return str(type(end).__name__).lower()
+    if isinstance(result, FetchedExact):
+        return "deferred" if None in result.read_replies else "fetched"
+    return str(type(result).__name__).lower()

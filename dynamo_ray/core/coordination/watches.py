@@ -11,12 +11,13 @@ the watches of a partition that it gives away, so a changed ring needs no attent
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo_ray.core.membership.ring import Ring, partition_of
-from dynamo_ray.core.messages.long_polls import Subscribers, Subscription, is_failure
-from dynamo_ray.core.messages.messages import Reply
-from dynamo_ray.core.messages.watches import ClientPoll, Poll, Watch
+from dynamo_ray.core.messages.effects import Reply, ReplyTo
+from dynamo_ray.core.messages.long_polls import Subscribers, Subscription
+from dynamo_ray.core.messages.unions import PeerResult
+from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll, Watch
 
 
 class PollNode(NamedTuple):
@@ -26,7 +27,7 @@ class PollNode(NamedTuple):
     poll: Poll
 
 
-Out = Reply | PollNode
+WatchEffect = Reply | PollNode
 
 
 class CoordinatorWatches:
@@ -43,31 +44,35 @@ class CoordinatorWatches:
     def count(self) -> int:
         return self._clients.count
 
-    def on_poll(self, to: Any, poll: ClientPoll, now: float, may_hold: bool) -> list[Out]:
+    def on_poll(
+        self, to: ReplyTo, poll: ClientPoll, now: float, may_hold: bool
+    ) -> list[WatchEffect]:
         self._clients.on_poll(to, poll, now, may_hold)
         return self._effects(now)
 
-    def on_polled(self, node: bytes, poll: Poll, outcome: Any, now: float) -> list[Out]:
+    def on_polled(
+        self, node: bytes, poll: Poll, outcome: PeerResult, now: float
+    ) -> list[WatchEffect]:
         subscription = self._nodes[node]
         if not subscription.is_open(poll.number):
             return []
-        if is_failure(outcome):
+        if not isinstance(outcome, Notices) or outcome.is_lost:
             self._on_ended(node, subscription.reset())
         else:
             self._on_ended(node, subscription.on_notices(poll.number, outcome))
         return self._effects(now)
 
-    def on_suspected(self, suspected: frozenset[bytes], now: float) -> list[Out]:
+    def on_suspected(self, suspected: frozenset[bytes], now: float) -> list[WatchEffect]:
         self._suspected = suspected
         for node in sorted(suspected.intersection(self._nodes)):
             self._on_ended(node, self._nodes[node].reset())
         return self._effects(now)
 
-    def on_tick(self, now: float) -> list[Out]:
+    def on_tick(self, now: float) -> list[WatchEffect]:
         self._clients.on_tick(now)
         return self._effects(now)
 
-    def on_stop(self, now: float) -> list[Out]:
+    def on_stop(self, now: float) -> list[WatchEffect]:
         """Send all clients to other coordinators."""
         self._clients.drop_all()
         return [*self._clients.take_replies(now)]
@@ -94,8 +99,8 @@ class CoordinatorWatches:
         if len(self._owners[watch]) < self._quorum:
             self._clients.notify(watch)
 
-    def _effects(self, now: float) -> list[Out]:
-        out: list[Out] = [*self._clients.take_replies(now)]
+    def _effects(self, now: float) -> list[WatchEffect]:
+        out: list[WatchEffect] = [*self._clients.take_replies(now)]
         for node, subscription in self._nodes.items():
             while subscription.wants_poll:
                 out.append(PollNode(node, subscription.next_poll()))

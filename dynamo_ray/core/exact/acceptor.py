@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, compress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
@@ -41,12 +41,12 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
-from dynamo_ray.core.exact.registers import KeyRef, PersistVotes, Registers
+from dynamo_ray.core.exact.registers import KeyRef, Registers
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.effects import Effect, PersistVotes, Reply, ReplyTo
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, KeyVote, Vote, Voted
-from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
@@ -246,7 +246,7 @@ class Acceptor:
         )
         return [] if merged is meta else [self.store(partition, merged)]
 
-    def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[PersistVotes | Reply]:
+    def on_vote(self, to: ReplyTo, message: Vote, now_ms: int) -> list[Effect]:
         """Vote on a Paxos prepare or accept, and reply to `to` once the votes are fsynced."""
         rows: list[Row] = []
         votes: list[KeyVote] = []
@@ -269,7 +269,9 @@ class Acceptor:
         voted = Voted(*map(list, zip(*votes, strict=True))) if votes else Voted(*[[]] * 7)
         return [*changed, *self._reply(to, message, voted)]
 
-    def on_fetch(self, to: Any, message: FetchExact, now_ms: int, max_bytes: int) -> list[Reply]:
+    def on_fetch(
+        self, to: ReplyTo, message: FetchExact, now_ms: int, max_bytes: int
+    ) -> list[Reply]:
         """Answer a quorum read once its registers are fsynced, with up to about `max_bytes`."""
         read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
@@ -286,7 +288,9 @@ class Acceptor:
             ages_ms.append(age_ms)
         return self._reply(to, message, FetchedExact(read_replies, ages_ms))
 
-    def _reply(self, to: Any, request: Vote | FetchExact, reply: Any) -> list[Reply]:
+    def _reply(
+        self, to: ReplyTo, request: Vote | FetchExact, reply: Voted | FetchedExact
+    ) -> list[Reply]:
         shown = chain(
             ((partition, META_KEY) for partition in set(request.partitions)),
             zip(request.partitions, request.keys, strict=True),

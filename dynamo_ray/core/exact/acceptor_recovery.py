@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import (
@@ -34,11 +33,12 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Send
 from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
-from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
@@ -141,13 +141,13 @@ class VoteRecovery:
             self._recoveries.pop(partition, None)
         return lost
 
-    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if not self._id:
             return []
         without_votes = self._acceptor.without_votes
         for partition in self._recoveries.keys() - without_votes:
             del self._recoveries[partition]
-        out: list[Any] = []
+        out: list[Effect] = []
         due = sorted(without_votes - self._recoveries.keys())
         for partition in due[: max(0, MAX_RECOVERIES - len(self._recoveries))]:
             out += self._begin(partition, now_ms)
@@ -159,10 +159,9 @@ class VoteRecovery:
                 out += self._request_from_others(partition, recovery, unreachable)
         return out
 
-    def has_sent(self, request: Any) -> bool:
-        return isinstance(request, RecoverRegisters)
-
-    def on_peer(self, node: bytes, request: RecoverRegisters, reply: Any, now_ms: int) -> list[Any]:
+    def on_peer(
+        self, node: bytes, request: RecoverRegisters, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
         partition, recovery = request.partition, self._recoveries.get(request.partition)
         if recovery is None or recovery.open_requests.get(node) is not request:
             return []
@@ -205,17 +204,15 @@ class VoteRecovery:
         # Wait for all of them: one that was unreachable may have what the others lack.
         return self._may_lose(partition) and recovery.copied.issuperset(self._sources(partition))
 
-    def on_recover_registers(
-        self, to: Any, message: RecoverRegisters
-    ) -> list[PersistVotes | Reply]:
+    def on_recover_registers(self, to: ReplyTo, message: RecoverRegisters) -> list[Effect]:
         """Answer an heir's request for a page of this node's registers."""
         # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
-        out: list[PersistVotes | Reply] = [acceptor.registers.put(rows)] if rows else []
+        out: list[Effect] = [acceptor.registers.put(rows)] if rows else []
         meta = acceptor.meta(partition)
         if meta.acceptor_ids != message.acceptor_ids:
-            reply: Any = RecoveredRegisters([], [], b"", meta.acceptor_ids, True)
+            reply: NodeReply = RecoveredRegisters([], [], b"", meta.acceptor_ids, True)
         elif not acceptor.votes_for(partition) and not message.accepts_loss:
             reply = VOTES_MISSING
         elif self._ring.copies == 1 and not meta.voting_as:  # at most the rest of a failed move
@@ -237,7 +234,7 @@ class VoteRecovery:
             size += len(key) + len(register)
         return keys, registers, True
 
-    def _begin(self, partition: int, now_ms: int) -> Iterator[Any]:
+    def _begin(self, partition: int, now_ms: int) -> Iterator[Effect]:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
@@ -254,14 +251,14 @@ class VoteRecovery:
 
     def _request_from_others(
         self, partition: int, recovery: Recovery, unreachable: frozenset[bytes]
-    ) -> Iterator[Any]:
+    ) -> Iterator[Effect]:
         # Pending requests are not repeated, because they time out by themselves.
         skipped = {*recovery.copied, *recovery.open_requests, *unreachable}
         for node in self._sources(partition):
             if node not in skipped:
                 yield from self._request(partition, recovery, node)
 
-    def _request(self, partition: int, recovery: Recovery, node: bytes) -> list[Any]:
+    def _request(self, partition: int, recovery: Recovery, node: bytes) -> list[Effect]:
         after, accepts_loss = recovery.after.get(node, b""), self._may_lose(partition)
         recovery.open_requests[node] = request = RecoverRegisters(
             partition, recovery.acceptor_ids, after, accepts_loss

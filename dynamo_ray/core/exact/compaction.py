@@ -17,12 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum
-from typing import Any
 
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.removal import Remover
+from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.exact import (
     Ballots,
     CutoffSet,
@@ -30,7 +30,7 @@ from dynamo_ray.core.messages.exact import (
     ListBallots,
     SetCutoff,
 )
-from dynamo_ray.core.messages.messages import Send
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 
 REPAIR_KEYS, FORGET_KEYS = 128, 1024  # in one request
 MAX_REPAIR_FAILURES = 3  # in a row; a client's write to the same key makes a repair fail
@@ -73,10 +73,10 @@ class Compaction:
         self._repairing = self._failures = 0
         self._has_failed = False
 
-    def begin(self) -> list[Any]:
+    def begin(self) -> list[Effect]:
         return [self._list(node, b"") for node in self._listed]
 
-    def on_peer(self, node: bytes, request: Any, reply: Any) -> list[Any]:
+    def on_peer(self, node: bytes, request: NodeRequest, reply: PeerResult) -> list[Effect]:
         if self._open_requests.get(node) is not request:
             return []
         del self._open_requests[node]
@@ -86,7 +86,7 @@ class Compaction:
             return self._end()
         return [] if self._open_requests else self._forget() + self._end()
 
-    def on_repaired(self, key: bytes, is_done: bool) -> list[Any]:
+    def on_repaired(self, key: bytes, is_done: bool) -> list[Effect]:
         self._repairing -= 1
         if not is_done:
             self._has_failed = True
@@ -96,16 +96,16 @@ class Compaction:
         self._failures = self._failures + 1 if self._has_failed else 0
         return self._end() if self._failures > MAX_REPAIR_FAILURES else self._repair()
 
-    def _list(self, node: bytes, after: bytes) -> Send:
+    def _list(self, node: bytes, after: bytes) -> Effect:
         return self._ask(
             node, ListBallots(self._partition, self._acceptor_ids, self._cutoff, after)
         )
 
-    def _ask(self, node: bytes, request: ListBallots | SetCutoff) -> Send:
+    def _ask(self, node: bytes, request: ListBallots | SetCutoff) -> Effect:
         self._open_requests[node] = request
         return Send(node, request)
 
-    def _on_page(self, node: bytes, page: Any) -> list[Any]:
+    def _on_page(self, node: bytes, page: PeerResult) -> list[Effect]:
         if isinstance(page, Ballots):
             self._listed[node].update(zip(page.keys, page.ballots, strict=True))
             self._watermark = self._watermark.merged(decode_watermark(page.watermark))
@@ -127,7 +127,7 @@ class Compaction:
         own = self._listed[self._me].items()
         return sorted({key for other in self._listed.values() for key, _ in own ^ other.items()})
 
-    def _repair(self) -> list[Any]:
+    def _repair(self) -> list[Effect]:
         if not self._disputed:
             return self._set_cutoff()
         keys = self._disputed[-REPAIR_KEYS:]
@@ -136,14 +136,14 @@ class Compaction:
         nodes = list(self._listed)
         return self._remover.repair(self._partition, self._acceptor_ids, self._cutoff, nodes, keys)
 
-    def _set_cutoff(self) -> list[Any]:
+    def _set_cutoff(self) -> list[Effect]:
         self.step = Step.SETTING
         has_all = len(self._listed) == self._copies
         watermark = self._watermark.to_bytes()
         request = SetCutoff(self._partition, self._acceptor_ids, self._cutoff, watermark, has_all)
         return [self._ask(node, request) for node in self._listed]
 
-    def _forget(self) -> list[Any]:
+    def _forget(self) -> list[Effect]:
         partition, lists = self._partition, self._listed.values()
         rows = []
         for key, ballot in self._listed[self._me].items():
@@ -151,14 +151,14 @@ class Compaction:
             is_covered = accepted == ballot < self._cutoff and self._remover.is_old(content)
             if is_covered and all(other.get(key) == ballot for other in lists):
                 rows.append(((key, ballot), len(key) + len(ballot)))
-        out = []
+        out: list[Effect] = []
         for batch in batches_of(rows, FORGET_KEYS, self._page_bytes):
             keys, ballots = map(list, zip(*batch, strict=True))
             request = Forget(keys, [partition] * len(keys), ballots)
             out += [Send(node, request) for node in self._listed]
         return out
 
-    def _end(self) -> list[Any]:
+    def _end(self) -> list[Effect]:
         self.step = Step.ENDED
         self._open_requests.clear()
         return []

@@ -7,7 +7,6 @@ support it, and its data directory is marked with the feature level.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor, Row
 from dynamo_ray.core.exact.ballots import accepted_in, has_acceptor_ids
@@ -16,8 +15,10 @@ from dynamo_ray.core.exact.metadata import META_KEY, decode_watermark
 from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.exact import Ballots, CutoffSet, ListBallots, SetCutoff
-from dynamo_ray.core.messages.messages import Code, Refused, Reply
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 NO_NODE_ID = bytes(8)  # below every node's id
 MAX_COMPACTIONS = 8  # at once, of different partitions
@@ -74,7 +75,7 @@ class Compactor:
         owners = self._ring.owners(partition)
         return [node for node in owners if node == self._me or node not in unreachable]
 
-    def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Any]:
+    def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Effect]:
         acceptor, ring, nodes = self._acceptor, self._ring, self._nodes(partition, unreachable)
         stored = acceptor.registers.maps[partition]
         ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
@@ -94,14 +95,16 @@ class Compactor:
         )
         return compaction.begin()
 
-    def on_peer(self, node: bytes, request: ListBallots | SetCutoff, reply: Any) -> list[Any]:
+    def on_peer(
+        self, node: bytes, request: ListBallots | SetCutoff, reply: PeerResult
+    ) -> list[Effect]:
         compaction = self._running.get(request.partition)
         out = [] if compaction is None else compaction.on_peer(node, request, reply)
         self._drop_if_ended(request.partition)
         return out
 
-    def on_repaired(self, results: Iterable[tuple[int, bytes, bool]]) -> list[Any]:
-        out = []
+    def on_repaired(self, results: Iterable[tuple[int, bytes, bool]]) -> list[Effect]:
+        out: list[Effect] = []
         for partition, key, is_done in results:
             out += self._running[partition].on_repaired(key, is_done)
             self._drop_if_ended(partition)
@@ -111,7 +114,7 @@ class Compactor:
         if partition in self._running and self._running[partition].step is Step.ENDED:
             del self._running[partition]
 
-    def on_request(self, to: Any, request: ListBallots | SetCutoff) -> list[Any]:
+    def on_request(self, to: ReplyTo, request: ListBallots | SetCutoff) -> list[Effect]:
         acceptor, partition = self._acceptor, request.partition
         self._is_asked = True
         has_votes = (
@@ -121,7 +124,7 @@ class Compactor:
             self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, request.acceptor_ids)
         ):
             return [Reply(to, CANNOT_COMPACT)]
-        reply: Any
+        reply: NodeReply
         if isinstance(request, ListBallots):
             rows = [] if request.after else acceptor.promise_for_all(partition, request.cutoff)
             reply = self._page(request)

@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from operator import itemgetter
-from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
@@ -38,7 +37,7 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.removal import Garbage, Remover
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.messages import Wake
+from dynamo_ray.core.messages.effects import Effect, Wake
 
 # Without clients' operations, a step removes this many keys of each kind, and checks this many.
 REMOVALS_PER_STEP, CHECKS_PER_STEP = 128, 1024
@@ -95,7 +94,7 @@ class GarbageCollector:
             if self._me not in before.owners(partition := slot // ring.copies):
                 self._unseen.add(partition)
 
-    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Any]:
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if unreachable != self._unreachable:
             self._unreachable, before = unreachable, self._ranks
             self._ranks = {}
@@ -103,11 +102,11 @@ class GarbageCollector:
             self._unseen.update(p for p, rank in before.items() if rank and self._rank(p) == 0)
         return self._step(now_ms) + self._compact(now_ms)
 
-    def on_wake(self, now_ms: int) -> list[Any]:
+    def on_wake(self, now_ms: int) -> list[Effect]:
         is_due = self._wake_ms is not None and now_ms + EARLY_MS >= self._wake_ms
         return self._step(now_ms) if is_due else []
 
-    def _step(self, now_ms: int) -> list[Any]:
+    def _step(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
         wall_ms = now_ms + (self._acceptor.wall_offset_ms or 0)
         self._remover.old_before_ms = wall_ms - ID_RETENTION_MS
@@ -119,7 +118,7 @@ class GarbageCollector:
         due = self._index.pop_due(now_ms, max_checks)
         self._enqueue(due)
         has_more = len(due) == max_checks or bool(self._unseen or self._walking[1])
-        out: list[Any] = []
+        out: list[Effect] = []
         for kind in Garbage if self._queues else ():
             self._credit[kind] += extra
             in_flight = self._remover.in_flight[kind]
@@ -135,7 +134,7 @@ class GarbageCollector:
         self._wake_ms = now_ms + PAUSE_MS if has_more else None
         return [*out, Wake(PAUSE_MS)] if has_more else out
 
-    def _compact(self, now_ms: int) -> list[Any]:
+    def _compact(self, now_ms: int) -> list[Effect]:
         """Begin the compactions of partitions that have needed one for a while."""
         least_ms, before = ID_RETENTION_MS // COMPACTION_PAUSE_SHARE, self._compactions
         if now_ms >= self._survey_ms:  # with thousands of partitions, too slow for every tick
@@ -147,7 +146,7 @@ class GarbageCollector:
             for one in [one for one, (end_ms, _) in pauses if end_ms <= now_ms]:
                 may_wait = self._is_recovered(one) and not self._has_backlog(one)
                 (self._to_clear if may_wait else self._due).append(one)
-        out: list[Any] = []
+        out: list[Effect] = []
         # Clearing a cutoff rewrites most of the partition's keys, and clients' operations would
         # queue behind several such compactions.
         while self._to_clear and not self._compactor.is_running(self._clearing):
@@ -157,7 +156,7 @@ class GarbageCollector:
             out += self._begin_compaction(self._due.pop(), least_ms)
         return out
 
-    def _begin_compaction(self, partition: int, least_ms: int) -> list[Any]:
+    def _begin_compaction(self, partition: int, least_ms: int) -> list[Effect]:
         has_backlog = self._has_backlog(partition)
         is_needed = has_backlog or self._is_recovered(partition)
         if not is_needed or not self._compactor.may_begin(partition, self._unreachable):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
+from typing import TypeGuard, assert_never
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
@@ -17,12 +17,13 @@ from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.proposer import Proposer
-from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
+from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, Reply, ReplyTo, Send
 from dynamo_ray.core.messages.exact import (
     FetchExact,
     Forget,
@@ -34,13 +35,13 @@ from dynamo_ray.core.messages.exact import (
     TransferRegisters,
     Vote,
 )
-from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
+from dynamo_ray.core.messages.messages import Code, Frames, Refused
+from dynamo_ray.core.messages.unions import AcceptorRequest, NodeRequest, PeerResult
 from dynamo_ray.core.settings import Settings
 
 TOO_MANY_OPERATIONS = Refused(
     Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
 )
-Out = Effect | PersistVotes
 
 
 class ExactOwner:
@@ -81,9 +82,9 @@ class ExactOwner:
             self.acceptor.begin_founding()
         return out + self._record_founding()
 
-    def on_placement(self, placement: Placement) -> list[Out]:
+    def on_placement(self, placement: Placement) -> list[Effect]:
         self._placement = placement
-        out: list[Out] = [*self.acceptor.on_placement(placement)]
+        out: list[Effect] = [*self.acceptor.on_placement(placement)]
         if placement.ring is not self._ring:
             self._ring = placement.ring
             self._gc.on_ring(placement.ring)
@@ -105,8 +106,13 @@ class ExactOwner:
         self._recovery.on_incarnation(incarnation)
 
     def on_request(
-        self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
-    ) -> list[Out]:
+        self,
+        to: ReplyTo,
+        message: AcceptorRequest | Operate | FetchExact,
+        expires_ms: int,
+        now_ms: int,
+        no_room: Refused | None = None,
+    ) -> list[Effect]:
         """Handle a request about exact keys, and return the effects. `to` is the reply address.
 
         If the node is out of memory or disk space, the caller passes `no_room`: the error with
@@ -140,27 +146,29 @@ class ExactOwner:
         return value is not None and (held is None or len(value) > len(held))
 
     def on_transfer_registers(
-        self, to: Any, page: TransferRegisters, slot: int, generation: int
-    ) -> list[Out]:
+        self, to: ReplyTo, page: TransferRegisters, slot: int, generation: int
+    ) -> list[Effect]:
         if not is_valid_page(page.registers, page.meta):
             return [Reply(to, CORRUPT)]
         effects = on_transfer_registers(self.acceptor, to, page, slot, generation, self._copies)
         return self._route_local(effects)
 
-    def has_sent(self, request: Any) -> bool:
-        return isinstance(request, RecoverRegisters | Forget | Vote | ListBallots | SetCutoff)
+    def has_sent(self, request: NodeRequest) -> TypeGuard[AcceptorRequest]:
+        return isinstance(request, AcceptorRequest)
 
-    def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
+    def on_peer(
+        self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
         if not is_valid_reply(request, reply):
             reply = CORRUPT
         return self._route_local(self._on_reply(node, request, reply, now_ms))
 
-    def on_synced(self, position: int) -> list[Out]:
+    def on_synced(self, position: int) -> list[Effect]:
         if self._founded_at is not None and position >= self._founded_at:
             self.acceptor.founding.clear()
         return self._route_local(self.registers.on_synced(position))
 
-    def on_failed(self, cut_back: bool) -> list[Out]:
+    def on_failed(self, cut_back: bool) -> list[Effect]:
         waited, touched = self.registers.on_failed(cut_back)
         self._founded_at = None
         self.acceptor.on_failed(touched)
@@ -169,10 +177,10 @@ class ExactOwner:
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
         return self._route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
-    def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
+    def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self._proposer.wall_ms, self.acceptor.wall_offset_ms = wall_ms, wall_ms - now_ms
         # Repeated at every tick, in case an earlier call's record was rolled back.
-        out: list[Out] = [*self.acceptor.on_placement(self._placement)]
+        out: list[Effect] = [*self.acceptor.on_placement(self._placement)]
         if self.acceptor.founding and self._founded_at is None:
             out += self._record_founding()
         out += self._proposer.on_tick(now_ms, unreachable)
@@ -184,7 +192,7 @@ class ExactOwner:
     def on_reconnected(self, unreachable: frozenset[bytes]) -> None:
         self._proposer.on_reconnected(unreachable)
 
-    def on_wake(self, now_ms: int) -> list[Out]:
+    def on_wake(self, now_ms: int) -> list[Effect]:
         return self._route_local([*self._proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)])
 
     def _record_founding(self) -> list[PersistVotes]:
@@ -192,44 +200,48 @@ class ExactOwner:
         self._founded_at = out[0].position if out else None
         return out
 
-    def _perform(self, to: Any, message: Any, now_ms: int) -> list[Out]:
-        if isinstance(message, Vote):
-            return [*self.acceptor.on_vote(to, message, now_ms)]
-        if isinstance(message, RecoverRegisters):
-            return [*self._recovery.on_recover_registers(to, message)]
-        if isinstance(message, ListBallots | SetCutoff):
-            return self.compactor.on_request(to, message)
-        return self._forget(to, message)
+    def _perform(self, to: ReplyTo, message: AcceptorRequest, now_ms: int) -> list[Effect]:
+        match message:
+            case Vote():
+                return self.acceptor.on_vote(to, message, now_ms)
+            case RecoverRegisters():
+                return self._recovery.on_recover_registers(to, message)
+            case ListBallots() | SetCutoff():
+                return self.compactor.on_request(to, message)
+            case Forget():
+                places = zip(message.partitions, message.keys, strict=True)
+                out = self.acceptor.forget(places, message.ballots)
+                return [*out, *self.registers.reply_after_all(to, Forgotten())]
+        assert_never(message)
 
-    def _forget(self, to: Any, message: Forget) -> list[Out]:
-        places = zip(message.partitions, message.keys, strict=True)
-        out = self.acceptor.forget(places, message.ballots)
-        return [*out, *self.registers.reply_after_all(to, Forgotten())]
-
-    def _on_reply(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
-        if self._spare.has_sent(request):
-            return [*self._spare.on_peer(request, reply)]
+    def _on_reply(
+        self, node: bytes, request: AcceptorRequest, reply: PeerResult, now_ms: int
+    ) -> list[Effect]:
         if isinstance(request, RecoverRegisters):
+            if self._spare.has_sent(request):
+                return [*self._spare.on_peer(request, reply)]
             return self._recovery.on_peer(node, request, reply, now_ms)
         if self._proposer.has_sent(request):
-            return [*self._proposer.on_peer(node, request, reply, now_ms)]
+            return self._proposer.on_peer(node, request, reply, now_ms)
         self._proposer.now_ms = max(self._proposer.now_ms, now_ms)  # the time of its own votes
         if isinstance(request, ListBallots | SetCutoff):
             return self.compactor.on_peer(node, request, reply)
         out = self._remover.on_peer(node, request, reply)
         return out + self.compactor.on_repaired(self._remover.take_repaired())
 
-    def _route_local(self, effects: Iterable[Any]) -> list[Out]:
+    def _route_local(self, effects: Iterable[Effect]) -> list[Effect]:
         """Process the node's messages to itself, and return the remaining effects."""
-        out: list[Out] = []
+        out: list[Effect] = []
         waiting = deque(effects)
         while waiting:
             effect = waiting.popleft()
             if isinstance(effect, Send) and effect.node == self._me:
+                assert isinstance(effect.message, AcceptorRequest)
                 caller = LocalCaller(effect.message)
                 waiting.extend(self._perform(caller, effect.message, self._proposer.now_ms))
             elif isinstance(effect, Reply) and isinstance(effect.to, LocalCaller):
                 request, now_ms = effect.to.request, self._proposer.now_ms
+                assert self.has_sent(request) and not isinstance(effect.message, Frames)
                 waiting.extend(self._on_reply(self._me, request, effect.message, now_ms))
             else:
                 out.append(effect)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Any
+from typing import TypeGuard
 from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -27,8 +27,10 @@ from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import KeyVote, Operate, Vote, Voted
-from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply, Send, Wake
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Send, Wake
+from dynamo_ray.core.messages.exact import ExactDone, KeyVote, Operate, Vote, Voted
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 MAX_BATCH = 256  # the most operations in one round; the content must remember all of them
 MAX_PREPARED = 4096
@@ -128,16 +130,16 @@ class Proposer:
 
     def on_operate(
         self,
-        to: Any,
+        to: ReplyTo,
         message: Operate,
         expires_ms: int,
         now_ms: int,
         refused: Mapping[int, Refused] = NONE_REFUSED,
     ) -> list[Effect]:
         self.now_ms = now_ms
-        request, waiting = pending_operations(to, message, expires_ms)
+        waiting = pending_operations(to, message, expires_ms)
         if not waiting:
-            return [Reply(to, request.take_reply())]
+            return [Reply(to, ExactDone([], [], [], []))]
         places = list(zip(message.partitions, message.keys, strict=True))
         out: list[Effect] = []
         for row, (place, one) in enumerate(zip(places, waiting, strict=True)):
@@ -153,11 +155,11 @@ class Proposer:
             self._begin_next(place, out)
         return out + self._flush()
 
-    def has_sent(self, request: Any) -> bool:
+    def has_sent(self, request: AcceptorRequest) -> TypeGuard[Vote]:
         sent = self._open_requests.get(id(request))
         return sent is not None and sent[0] is request
 
-    def on_peer(self, node: bytes, request: Vote, reply: Any, now_ms: int) -> list[Effect]:
+    def on_peer(self, node: bytes, request: Vote, reply: PeerResult, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
         _, rounds, steps, waits_for = self._open_requests[id(request)]
         waits_for.discard(node)
@@ -405,7 +407,7 @@ class Proposer:
         current.content = pruned(content) if current.applied else content
         return current.content
 
-    def _merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Any]:
+    def _merge_acceptor_ids(self, partition: int, acceptor_ids: bytes) -> list[Effect]:
         rows = self._acceptor.merge_acceptor_ids(partition, acceptor_ids)
         return [self._acceptor.registers.put(rows)] if rows else []
 

@@ -9,27 +9,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
-from dynamo_ray.core.messages.messages import Code, Refused, Reply
-from dynamo_ray.core.values import value
+from dynamo_ray.core.messages.effects import PersistVotes, Reply, ReplyTo
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import NodeReply
 
 ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
 KeyRef = tuple[int, bytes]  # partition and key
-
-
-@value
-class PersistVotes:
-    """Effect: log and fsync changed registers of exact keys, then call `Registers.on_synced`.
-
-    `states` holds the encoded register of each key, or None to delete it.
-    """
-
-    position: int
-    partitions: Sequence[int]
-    keys: Sequence[bytes]
-    states: Sequence[bytes | None]
-    hints: Sequence[bytes] = ()
 
 
 class Registers:
@@ -105,7 +91,7 @@ class Registers:
     def unwatch(self, partition: int) -> None:
         self._watched.pop(partition, None)
 
-    def reply(self, to: Any, message: Any, refs: Iterable[KeyRef]) -> list[Reply]:
+    def reply(self, to: ReplyTo, message: NodeReply, refs: Iterable[KeyRef]) -> list[Reply]:
         """Send `message` to `to` once the registers of the keys `refs` are fsynced.
 
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
@@ -118,7 +104,7 @@ class Registers:
         self._waiting.append((after, reply))
         return []
 
-    def reply_after_all(self, to: Any, message: Any) -> list[Reply]:
+    def reply_after_all(self, to: ReplyTo, message: NodeReply) -> list[Reply]:
         """Send `message` to `to` once all changes to registers so far are fsynced.
 
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].

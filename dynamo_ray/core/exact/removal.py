@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
@@ -26,8 +25,10 @@ from dynamo_ray.core.exact.content import decode_content, expired, has_value, la
 from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer, latest_content
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.exact import Forget, Vote, Voted
-from dynamo_ray.core.messages.messages import Code, Refused, Send
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 
 
 class Garbage(IntEnum):
@@ -117,7 +118,7 @@ class Remover:
         cutoff: bytes,
         nodes: list[bytes],
         keys: list[bytes],
-    ) -> list[Any]:
+    ) -> list[Effect]:
         """Begin to give all `nodes` the same ballot for each key, or ballots from `cutoff` on."""
         self._cutoffs[partition] = cutoff
         items: list[Item] = []
@@ -136,7 +137,7 @@ class Remover:
 
     def remove(
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
-    ) -> list[Any]:
+    ) -> list[Effect]:
         """Begin to remove these keys, except those that are no longer garbage of this kind."""
         if kind is Garbage.PROMISE:  # the floor takes a promise over, so no other owner is needed
             return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
@@ -151,7 +152,7 @@ class Remover:
             owners = self._ring.owners(partition)
             for step, items in self._first_steps(kind, partition, of_partition, now_ms):
                 groups.setdefault((owners, step), []).extend(items)
-        out: list[Any] = []
+        out: list[Effect] = []
         for (owners, step), items in groups.items():
             self._running.update([item[0] for item in items])
             self.in_flight[kind] += len(items)
@@ -159,7 +160,7 @@ class Remover:
             out += self._send(kind, step, nodes, items)
         return out
 
-    def on_peer(self, node: bytes, request: Any, reply: Any) -> list[Any]:
+    def on_peer(self, node: bytes, request: NodeRequest, reply: PeerResult) -> list[Effect]:
         batch = self._batches.get(id(request))
         if batch is None:
             return []
@@ -213,7 +214,7 @@ class Remover:
 
     def _send(
         self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]
-    ) -> list[Any]:
+    ) -> list[Effect]:
         pages: list[list[Item]] = []
         size = self._page_bytes
         for item in items:
@@ -222,20 +223,20 @@ class Remover:
                 size = 0
             pages[-1].append(item)
             size += len(item[0][1]) + (len(item[4]) if step is PaxosPhase.ACCEPTING else 0)
-        out: list[Any] = []
+        out: list[Effect] = []
         for page in pages:
             batch = Batch(kind, step, nodes, page)
             self._batches[id(batch.request)] = batch
             out += [Send(node, batch.request) for node in nodes]
         return out
 
-    def _split(self, batch: Batch) -> list[Any]:
+    def _split(self, batch: Batch) -> list[Effect]:
         """Repeat a step in two halves, because an owner's values did not fit in its reply."""
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]
         return [effect for half in halves for effect in self._prepare(batch, half)]
 
-    def _decide(self, batch: Batch) -> list[Any]:
+    def _decide(self, batch: Batch) -> list[Effect]:
         """Take the next step, unless an outstanding reply may still let more keys succeed."""
         is_repair = batch.kind is Garbage.DISPUTED
         needed = len(batch.nodes) if is_repair else batch.kind.owners_needed(self._ring.copies)
@@ -253,7 +254,7 @@ class Remover:
         self._end(batch, [batch.items[row] for row in granted], has_failed=False)
         return []
 
-    def _on_read(self, batch: Batch, rows: list[int]) -> list[Any]:
+    def _on_read(self, batch: Batch, rows: list[int]) -> list[Effect]:
         agreed, disputed = list[Item](), list[Item]()
         ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
         for row in rows:
@@ -264,7 +265,7 @@ class Remover:
         out = self._forget(batch, [(item[0], item[3]) for item in agreed])
         return out + self._prepare(batch, disputed)
 
-    def _on_repair_read(self, batch: Batch, rows: list[int]) -> list[Any]:
+    def _on_repair_read(self, batch: Batch, rows: list[int]) -> list[Effect]:
         # The lists of a busy key differ because of writes in flight, which need no repair.
         settled, disputed = list[Item](), list[Item]()
         ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
@@ -275,14 +276,14 @@ class Remover:
         self._end(batch, settled, has_failed=False)
         return self._prepare(batch, disputed)
 
-    def _prepare(self, batch: Batch, items: list[Item]) -> list[Any]:
+    def _prepare(self, batch: Batch, items: list[Item]) -> list[Effect]:
         items = [
             (place, acceptor_ids, self._proposer.next_ballot(acceptor_ids), accepted, own)
             for place, acceptor_ids, _, accepted, own in items
         ]
         return self._send(batch.kind, PaxosPhase.PREPARING, batch.nodes, items)
 
-    def _on_prepared(self, batch: Batch, rows: list[int]) -> list[Any]:
+    def _on_prepared(self, batch: Batch, rows: list[int]) -> list[Effect]:
         votes = list(zip(*[reply.rows() for reply in batch.replies.values()], strict=True))
         items: list[Item] = []
         for row in rows:
@@ -294,7 +295,7 @@ class Remover:
             items.append((place, acceptor_ids, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 
-    def _forget(self, batch: Batch, rows: list[tuple[KeyRef, bytes]]) -> list[Any]:
+    def _forget(self, batch: Batch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
         if not rows:
             return []
         keys, partitions = [place[1] for place, _ in rows], [place[0] for place, _ in rows]
@@ -314,5 +315,5 @@ class Remover:
             self._outcomes[id_] = has_failed and self._outcomes.get(id_, True)
 
 
-def _is_too_long(reply: Any) -> bool:
+def _is_too_long(reply: PeerResult) -> bool:
     return isinstance(reply, Refused) and reply.code == Code.TOO_LONG

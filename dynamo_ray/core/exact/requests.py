@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo_ray.core.exact.content import TIME, ExactOperation, Result
+from dynamo_ray.core.messages.effects import ReplyTo
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
 
@@ -15,7 +14,7 @@ CLOCK_AHEAD = (
 
 
 class PendingRequest:
-    def __init__(self, to: Any, message: Operate, expires_ms: int) -> None:
+    def __init__(self, to: ReplyTo, message: Operate, expires_ms: int) -> None:
         self.to = to
         self.expires_ms = expires_ms
         count = len(message.keys)
@@ -99,12 +98,10 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, 0, 0, TOO_OLD), clock)
 
 
-def pending_operations(
-    to: Any, message: Operate, expires_ms: int
-) -> tuple[PendingRequest, list[PendingOperation]]:
+def pending_operations(to: ReplyTo, message: Operate, expires_ms: int) -> list[PendingOperation]:
     request = PendingRequest(to, message, expires_ms)
     columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
-    return request, [
+    return [
         PendingOperation(request, row, ExactOperation(*fields, message.settled_ms, message.again))
         for row, fields in enumerate(zip(*columns, strict=True))
     ]

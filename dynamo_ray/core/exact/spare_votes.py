@@ -7,13 +7,11 @@ node that does not own the slot afterwards keeps them, and an heir collects them
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.effects import Effect, PersistVotes, Send
 from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
-from dynamo_ray.core.messages.messages import Send
+from dynamo_ray.core.messages.unions import PeerResult
 
 LATE_KEY = b"\xff" * 8  # the request only asks whether the owner votes, so its page should be empty
 
@@ -23,8 +21,8 @@ class SpareVotes:
         self._acceptor = acceptor
         self._open_requests: dict[int, RecoverRegisters] = {}  # by partition
 
-    def on_tick(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Send]:
-        out = []
+    def on_tick(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
+        out: list[Effect] = []
         for partition in sorted(self._acceptor.spare - self._open_requests.keys()):
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
@@ -35,13 +33,10 @@ class SpareVotes:
                 out.append(Send(owner, request))
         return out
 
-    def has_sent(self, request: Any) -> bool:
-        return (
-            isinstance(request, RecoverRegisters)
-            and self._open_requests.get(request.partition) is request
-        )
+    def has_sent(self, request: RecoverRegisters) -> bool:
+        return self._open_requests.get(request.partition) is request
 
-    def on_peer(self, request: RecoverRegisters, reply: Any) -> list[PersistVotes]:
+    def on_peer(self, request: RecoverRegisters, reply: PeerResult) -> list[PersistVotes]:
         acceptor, partition = self._acceptor, request.partition
         del self._open_requests[partition]
         if not isinstance(reply, RecoveredRegisters):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from dynamo_ray.core.exact.acceptor import MAX_NODE_ID
 from dynamo_ray.core.exact.ballots import (
@@ -15,8 +14,9 @@ from dynamo_ray.core.exact.ballots import (
 )
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
 from dynamo_ray.core.exact.metadata import SLOT, Watermark, decode_meta
-from dynamo_ray.core.messages.exact import Ballots, SetCutoff, Vote, Voted
+from dynamo_ray.core.messages.exact import Ballots, ListBallots, SetCutoff, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 CORRUPT = Refused(
     Code.BAD_REQUEST,
@@ -27,7 +27,7 @@ _WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before 
 _BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the lines
 
 
-def is_valid_request(request: object) -> bool:
+def is_valid_request(request: AcceptorRequest) -> bool:
     """Return whether what an owner is asked to store is intact."""
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
@@ -37,11 +37,13 @@ def is_valid_request(request: object) -> bool:
     )
 
 
-def is_valid_reply(request: Any, reply: object) -> bool:
+def is_valid_reply(request: AcceptorRequest, reply: PeerResult) -> bool:
     """Return whether an owner's reply is intact. What the node stores next depends on it."""
     if isinstance(reply, Voted):
-        return _is_valid_voted(reply, request.acceptor_ids)
-    return not isinstance(reply, Ballots) or _is_valid_listing(reply, request.acceptor_ids)
+        return isinstance(request, Vote) and _is_valid_voted(reply, request.acceptor_ids)
+    if isinstance(reply, Ballots):
+        return isinstance(request, ListBallots) and _is_valid_listing(reply, request.acceptor_ids)
+    return True
 
 
 def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:

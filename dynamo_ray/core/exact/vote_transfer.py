@@ -6,8 +6,6 @@ sends the remaining changes and the partition's metadata. It votes again only if
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import acceptor_id_of
 from dynamo_ray.core.exact.metadata import (
@@ -18,8 +16,10 @@ from dynamo_ray.core.exact.metadata import (
     decode_meta,
     encode_voting_as,
 )
+from dynamo_ray.core.messages.effects import Effect, ReplyTo
 from dynamo_ray.core.messages.exact import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100
 
@@ -61,7 +61,7 @@ class VoteTransfer:
         meta = self._acceptor.effective_meta(self._partition).to_bytes() if is_last else b""
         return TransferRegisters(self._partition, token, is_first, keys, registers, meta)
 
-    def on_page_reply(self, page: TransferRegisters, reply: Any) -> bool:
+    def on_page_reply(self, page: TransferRegisters, reply: PeerResult) -> bool:
         is_stored = isinstance(reply, RegistersTransferred)
         if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
             # A release without exact keys can receive the slot only if no votes were ever cast.
@@ -75,8 +75,13 @@ class VoteTransfer:
 
 
 def on_transfer_registers(
-    acceptor: Acceptor, to: Any, page: TransferRegisters, slot: int, generation: int, copies: int
-) -> list[Any]:
+    acceptor: Acceptor,
+    to: ReplyTo,
+    page: TransferRegisters,
+    slot: int,
+    generation: int,
+    copies: int,
+) -> list[Effect]:
     """Store a page of registers at the receiver of a move, and reply to `to` after the fsync.
 
     `generation` is the slot's generation after the move, and `copies` is the replication factor N.

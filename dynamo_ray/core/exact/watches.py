@@ -7,15 +7,14 @@ is over, or the node cannot vote on the key. It does not matter whether the regi
 from __future__ import annotations
 
 from math import inf
-from typing import Any
 
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import has_no_margin, lifetime_end_ms, lifetime_of, shown_version
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.effects import Reply, ReplyTo, Wake
 from dynamo_ray.core.messages.long_polls import Subscribers
-from dynamo_ray.core.messages.messages import Reply, Wake
 from dynamo_ray.core.messages.watches import Poll, Watch
 
 NEAR_MS = 1000  # an expiry that is closer than this gets a timer, instead of waiting for a tick
@@ -35,7 +34,7 @@ class OwnerWatches:
         """Whether `on_changed` should be called."""
         return bool(self._registers.touched)
 
-    def on_poll(self, to: Any, poll: Poll, now_ms: int) -> list[Reply | Wake]:
+    def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[Reply | Wake]:
         self._now_ms = now_ms
         self._subscribers.on_poll(to, poll, now_ms / 1000)
         return self._effects()

@@ -57,7 +57,7 @@ class Publish:
     view: View
 
 
-Effect = StartNode | StopNode | SetWeight | Publish
+FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
@@ -129,7 +129,7 @@ class Follower:
 
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
-    ) -> tuple[Journal | None, list[Effect]]:
+    ) -> tuple[Journal | None, list[FollowerEffect]]:
         """Return the journal to write, if any, and the effects to perform once it is written.
 
         `problems` says which effects of the previous round failed.
@@ -200,7 +200,7 @@ class _Round:
         wall_s: float,
     ) -> None:
         self.journal = journal
-        self.effects: list[Effect] = []
+        self.effects: list[FollowerEffect] = []
         self._seen, self._lost, self._late, self._wall_s = seen, lost, late, wall_s
         self._waiting: list[str] = []
 

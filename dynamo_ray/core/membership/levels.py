@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from typing import Any
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import NodeId
@@ -72,7 +71,7 @@ def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -
     return len(published) == 1 and config_bits(config_revision) not in published
 
 
-def level_from_status(status: Mapping[str, Any]) -> int:
+def level_from_status(status: Mapping[str, object]) -> int:
     if "exact" in status:
         return Level.EXACT
     return Level.DELTAS if "lane" in status else Level.FIRST
@@ -90,7 +89,7 @@ class Levels:
     def without_level(self, view: View) -> list[MemberRecord]:
         return list(self._by_level(view).get(0, ()))
 
-    def on_status(self, record: MemberRecord, status: Mapping[str, Any]) -> None:
+    def on_status(self, record: MemberRecord, status: Mapping[str, object]) -> None:
         self._from_status[record.member, record.incarnation] = level_from_status(status)
         self._records = None
 

@@ -9,137 +9,41 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from operator import attrgetter
-from typing import Any
+from typing import Any, get_args
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.exact import (
     MAX_DIGITS,
     OPERATIONS,
-    Ballots,
     ClientExact,
-    CutoffSet,
     ExactDone,
-    FetchedExact,
-    FetchExact,
-    Forget,
-    Forgotten,
     Kind,
-    ListBallots,
     Operate,
-    RecoveredRegisters,
-    RecoverRegisters,
-    RegistersTransferred,
-    SetCutoff,
-    TransferRegisters,
-    Vote,
-    Voted,
     is_number,
     level_of,
 )
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
-    ClientTraced,
     Code,
     Failure,
-    Fetch,
-    Fetched,
     GetDone,
-    Merge,
-    Merged,
     Mint,
-    Minted,
     PutDone,
     Refused,
-    Traced,
 )
 from dynamo_ray.core.messages.options import RequestOptions, are_valid
-from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
-from dynamo_ray.core.messages.repair import (
-    CommitTransfer,
-    Compare,
-    Compared,
-    CompareSubtrees,
-    Confirm,
-    Confirmed,
-    Copied,
-    Copy,
-    Enumerate,
-    Enumerated,
-    Offer,
-    Offered,
-    Reap,
-    Scan,
-    Scanned,
-    SubtreeDigests,
-    TransferCommitted,
-)
+from dynamo_ray.core.messages.ranges import ClientRange, Ranged
+from dynamo_ray.core.messages.unions import Message
 from dynamo_ray.core.messages.watches import (
     MAX_WATCHES,
     SUBSCRIBER_BYTES,
     ClientPoll,
-    Notices,
-    Poll,
 )
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
-_CLASSES: tuple[Any, ...] = (
-    Mint,
-    Merge,
-    Fetch,
-    Confirm,
-    Reap,
-    Copy,
-    Scan,
-    Compare,
-    CompareSubtrees,
-    Enumerate,
-    Offer,
-    CommitTransfer,
-    Minted,
-    Merged,
-    Fetched,
-    Confirmed,
-    Copied,
-    Scanned,
-    Compared,
-    SubtreeDigests,
-    Enumerated,
-    Offered,
-    TransferCommitted,
-    Refused,
-    ClientPut,
-    ClientGet,
-    PutDone,
-    GetDone,
-    Operate,
-    FetchExact,
-    FetchedExact,
-    Vote,
-    Voted,
-    RecoverRegisters,
-    RecoveredRegisters,
-    TransferRegisters,
-    RegistersTransferred,
-    Forget,
-    Forgotten,
-    ListBallots,
-    Ballots,
-    SetCutoff,
-    CutoffSet,
-    ClientExact,
-    ExactDone,
-    ClientTraced,
-    Traced,
-    Range,
-    Ranged,
-    ClientRange,
-    RangeDone,
-    ClientPoll,
-    Poll,
-    Notices,
-)
+_CLASSES = get_args(Message)
 _BY_KIND = {cls.KIND: cls for cls in _CLASSES}
 CLIENT_KINDS = {cls.KIND for cls in (ClientPut, ClientGet, ClientExact, ClientRange, ClientPoll)}
 _ADD_ON_CHECKS: dict[type, Callable[[Any], None]] = {}

@@ -12,14 +12,15 @@ exchange views before a retry. Which epoch a request carries depends on its kind
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import FetchExact, Forget, Operate, Vote
-from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
+from dynamo_ray.core.messages.exact import Forget, Operate, Vote
+from dynamo_ray.core.messages.messages import Code, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import Confirm, Reap
-from dynamo_ray.core.values import value
+from dynamo_ray.core.messages.unions import CoordinatorRequest, NodeRequest
+
+_Keyed = CoordinatorRequest | Vote | Forget  # these have a partition for each key
 
 ANY_EPOCH = b""
 OTHER_EPOCH = Refused(
@@ -32,24 +33,21 @@ CLOSED = Refused(
 )
 
 
-@value
-class ExchangeViews:
-    """Effect: exchange views with `node`, because it disagrees about a partition's owners."""
-
-    node: bytes
-
-
-def epoch_for(ring: Ring, message: Any) -> bytes:
-    if isinstance(message, Confirm | Reap):
+def epoch_for(ring: Ring, message: NodeRequest) -> bytes:
+    if isinstance(message, Confirm | Reap | Range):
         return ring.epoch
     if isinstance(message, Merge) and message.durable:
         return ANY_EPOCH
-    partition = message.partitions[0] if hasattr(message, "partitions") else message.partition
+    partition = message.partitions[0] if isinstance(message, _Keyed) else message.partition
     return ring.epoch_of(partition)
 
 
 def check_epoch(
-    ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
+    ring: Ring,
+    owned: frozenset[int],
+    closed: frozenset[int],
+    message: NodeRequest,
+    epoch: bytes | None,
 ) -> Refused | None:
     """Return a refusal if this node must not serve a request with this `epoch`, else None.
 
@@ -57,7 +55,7 @@ def check_epoch(
     """
     if epoch is None:
         return None
-    if isinstance(message, Mint | Merge | Fetch | FetchExact | Vote | Operate | Forget):
+    if isinstance(message, _Keyed):
         partitions: Collection[int] = message.partitions
         if len(partitions) > 1:
             partitions = set(partitions)

@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from dynamo_ray.core.deadlines import Deadlines
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.watches import MAX_WATCHES, Notices, Poll, Watch
 
 HOLD_S = 2.0
@@ -101,17 +101,12 @@ class Subscription(Generic[P]):
         return ended
 
 
-def is_failure(reply: Any) -> bool:
-    """True if the outcome of a poll means that the subscription must be reset."""
-    return not isinstance(reply, Notices) or reply.is_lost
-
-
 class _Subscriber:
     __slots__ = ("held", "id", "may_hold", "notices", "number", "watches")
 
     def __init__(self, id_: bytes, number: int) -> None:
         self.id, self.number = id_, number
-        self.held: Any = None  # the reply address of the poll that waits
+        self.held: ReplyTo | None = None  # the reply address of the poll that waits
         self.may_hold = True
         self.watches: dict[Watch, None] = {}
         self.notices = Queue()
@@ -135,7 +130,7 @@ class Subscribers:
         self.count = 0
         """The number of watches, counted once for each subscriber."""
 
-    def on_poll(self, to: Any, poll: Poll, now: float, may_hold: bool = True) -> None:
+    def on_poll(self, to: ReplyTo, poll: Poll, now: float, may_hold: bool = True) -> None:
         one = self._subscriber_of(poll)
         if one is None:
             self._replies.append(Reply(to, LOST))

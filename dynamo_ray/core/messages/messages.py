@@ -1,4 +1,4 @@
-"""The requests, replies, effects and outcomes of puts and gets, as immutable data.
+"""The requests and replies of puts and gets, as immutable data.
 
 A message covers a list of keys and has parallel lists (columns), whose i-th entries belong to the
 i-th key. A request's deadline, epoch and call number are sent in the frame around the message.
@@ -191,7 +191,7 @@ class ClientGet:
     options: RequestOptions = NO_OPTIONS
 
 
-def is_too_new(code: int, request: Any) -> bool:
+def is_too_new(code: int, request: object) -> bool:
     """True if the error `code` may mean that `request` uses an option too new for the member."""
     if code != Code.BAD_REQUEST:
         return False
@@ -267,83 +267,3 @@ class Traced:
     kind: int
     fields: Sequence[Any]
     steps: str
-
-
-Message = Any
-
-
-@value
-class Send:
-    """Effect: send a request to `node`. Its reply or failure comes back as an event."""
-
-    node: bytes
-    message: Message
-
-
-@value
-class Done:
-    """Effect: answer the caller. Replication or read repair may continue afterwards."""
-
-    outcome: PutOutcome | GetOutcome
-
-
-@value
-class Persist:
-    """Effect: append the states of these keys to the log, then call `on_persisted(position)`.
-
-    `position` is the sequence number of this append. A state of None removes the key from this
-    node. `hints` names, for each key, the owners for which this node keeps it as a stand-in.
-    """
-
-    position: int
-    partitions: Sequence[int]
-    keys: Sequence[bytes]
-    states: Sequence[bytes | None]  # whole states or deltas
-    hints: Sequence[bytes]  # concatenated node ids (rule copy-with-hint)
-
-
-@value
-class Reply:
-    """Effect: send a reply once the log is persisted up to the append numbered `after`.
-
-    If `durable` is set, wait until it is also fsynced, whatever the durability level.
-    """
-
-    to: Any
-    message: Message
-    after: int = 0
-    durable: bool = False
-
-
-@value
-class LocalCaller:
-    """The reply address of a request that a node sends to itself."""
-
-    request: Any
-
-
-@value
-class Renew:
-    """Effect: start a new incarnation of this node, because an append to its log failed."""
-
-
-@value
-class Wake:
-    after_ms: int
-
-
-@value
-class PutOutcome:
-    contexts: Sequence[bytes | None]
-    failures: Sequence[Failure] = ()
-
-
-@value
-class GetOutcome:
-    states: Sequence[bytes | None]
-    degraded: bool = False
-    failures: Sequence[Failure] = ()
-
-
-OperationEffect = Send | Done
-Effect = Send | Done | Persist | Reply | Renew | Wake

@@ -12,20 +12,19 @@ keys.
 from __future__ import annotations
 
 from heapq import nsmallest
-from typing import Any
 
 from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
 from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, KeySummary
 
 PAGE_KEYS = 1000
 
 
-def page(owner: ExactOwner, to: Any, request: Copy) -> list[Reply]:
+def page(owner: ExactOwner, to: ReplyTo, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
     keys = nsmallest(PAGE_KEYS, (key for key in held if key > request.after))
     summaries = [summary_of(held[key]).to_bytes() for key in keys]

@@ -11,46 +11,41 @@ In this module, `now_ms` is monotonic time and `wall_ms` is wall time.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Never
 
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.watches import OwnerWatches
-from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.epochs import (
-    ANY_EPOCH,
-    CLOSED,
-    OTHER_EPOCH,
+from dynamo_ray.core.messages.effects import (
+    Effect,
     ExchangeViews,
-    check_epoch,
-    epoch_for,
+    Fsync,
+    Grant,
+    LocalCaller,
+    NodeEffect,
+    Persist,
+    Reply,
+    ReplyTo,
+    Send,
+    SendReply,
+    SendToPeer,
 )
+from dynamo_ray.core.messages.epochs import ANY_EPOCH, CLOSED, OTHER_EPOCH, check_epoch, epoch_for
 from dynamo_ray.core.messages.exact import (
     FetchExact,
-    Forget,
-    ListBallots,
-    Operate,
     RecoverRegisters,
-    SetCutoff,
     TransferRegisters,
-    Vote,
 )
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
     Fetch,
     Frames,
-    LocalCaller,
     Merge,
     Merged,
     Mint,
-    Persist,
     Refused,
-    Renew,
-    Reply,
-    Send,
-    Wake,
 )
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
@@ -65,6 +60,13 @@ from dynamo_ray.core.messages.repair import (
     Reap,
     Scan,
 )
+from dynamo_ray.core.messages.unions import (
+    ExactRequest,
+    NodeReply,
+    NodeRequest,
+    PeerResult,
+    RepairRequest,
+)
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.unlogged import LogBacklog
@@ -76,68 +78,26 @@ from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
-from dynamo_ray.core.repair.transfer_source import Publish, TransferSource
-from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER, Grant, TransferTarget
+from dynamo_ray.core.repair.transfer_source import TransferSource
+from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER, TransferTarget
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
-from dynamo_ray.core.values import value
 
-EXACT_REQUESTS = (
-    Vote,
-    Operate,
-    FetchExact,
-    RecoverRegisters,
-    Forget,
-    TransferRegisters,
-    ListBallots,
-    SetCutoff,
-)
 EXACT_NOT_READY = Refused(
     Code.NOT_READY, "the node does not serve exact keys yet; try another node"
 )
 UNKNOWN_REQUEST = Refused(Code.BAD_REQUEST, "a storage node does not handle this type of request")
+VIEW_NOT_SAVED = Refused(
+    Code.NOT_READY, "the node has not yet saved the latest membership view to disk; try again"
+)
 EXPIRED = Refused(Code.EXPIRED, "the request arrived after its deadline and was not run; try again")
 STALE_MINT = Refused(
     Code.EXPIRED, "the node refused the write because its deadline is missing or too far away"
 )
 OUTCOME_UNKNOWN = Refused(
     Code.UNKNOWN, "the node's log failed and the write may have been applied; read the key to check"
-)
-
-
-@value
-class SendReply:
-    to: Any
-    message: Any
-
-
-@value
-class SendToPeer:
-    """Effect: send a request to another node, and pass the result to `Node.on_peer`."""
-
-    node: bytes
-    message: Any
-    epoch: bytes
-
-
-@value
-class Fsync:
-    """Effect: fsync the log, because a reply is waiting for it."""
-
-
-Out = (
-    SendReply
-    | SendToPeer
-    | Persist
-    | PersistVotes
-    | Fsync
-    | Renew
-    | Publish
-    | Grant
-    | ExchangeViews
-    | Wake
 )
 
 
@@ -158,7 +118,7 @@ class Node:
         self.sync = AntiEntropy(replica, self.rounds, limiter, limits.batch_bytes)
         self.exact: ExactOwner | None = None
         self._watches: OwnerWatches | None = None
-        self._exact_out: list[Any] = []  # effects from handlers that cannot return any
+        self._exact_out: list[Effect] = []  # effects from handlers that cannot return any
         self.source = TransferSource(replica, settings)
         self.target = TransferTarget(replica, granted or {})
         self.admission = WriteAdmission(replica)
@@ -177,6 +137,7 @@ class Node:
         self._unlogged = LogBacklog()
         self._ring = ring
         self._is_removed = False
+        self._saved_view = View()
         self.contact = Contact(self.replica.node)
         self._is_quiet = True  # no request for data since the last tick
         self.was_quiet = True
@@ -198,6 +159,7 @@ class Node:
     def on_placement(self, placement: Placement) -> None:
         before, self._ring = self._ring, placement.ring
         self._is_removed = self.replica.node in placement.view.removals
+        self._view, self._is_view_saved = placement.view, False
         self.contact.on_view(placement.view)
         self.replica.on_placement(placement)
         self.source.on_placement(placement)
@@ -209,6 +171,17 @@ class Node:
             self.rounds.on_ring(placement.ring)
             self.reaper.on_ring(placement.ring)
             self._ranges.on_ring()
+
+    def on_view_saved(self, view: View) -> None:
+        """Record that `view` is fsynced, so the node will know it after a restart."""
+        self._saved_view = view
+
+    @property
+    def is_view_saved(self) -> bool:
+        """Whether the view on disk includes everything in the current one."""
+        if not self._is_view_saved:
+            self._is_view_saved = merge_views(self._saved_view, self._view) is self._saved_view
+        return self._is_view_saved
 
     @property
     def to_rebuild(self) -> frozenset[int]:
@@ -224,13 +197,13 @@ class Node:
 
     def on_request(
         self,
-        to: Any,
-        message: Any,
+        to: ReplyTo,
+        message: NodeRequest,
         expires_ms: int,
         now_ms: int,
         wall_ms: int,
         epoch: bytes | None = None,
-    ) -> list[Out]:
+    ) -> list[NodeEffect]:
         """Handle the request `message`, and return the resulting effects. The reply goes to `to`.
 
         `expires_ms` is the request's deadline, or 0 for none. It is monotonic time like `now_ms`,
@@ -238,6 +211,10 @@ class Node:
         """
         if epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact):
             self._is_quiet = False
+        elif isinstance(message, RecoverRegisters) and not self.is_view_saved:
+            # After a power loss, this node could forget that the sender has replaced another node,
+            # and help both to recover the same votes (rule one-vote-history).
+            return [SendReply(to, VIEW_NOT_SAVED)]
         refused = _check_deadline(message, expires_ms, now_ms, self._mint_max_ms)
         if refused is None and self._is_removed and isinstance(message, Mint | Merge):
             refused = OTHER_EPOCH  # a removed node could never pass these writes on
@@ -246,21 +223,17 @@ class Node:
         refused = refused or self.admission.merge_refusal(message)
         if refused is not None:
             return [SendReply(to, refused)]
-        if isinstance(message, Mint):
-            return self._perform(self.admission.on_mint(to, message, wall_ms))
-        if isinstance(message, EXACT_REQUESTS):
-            return self._perform(self._on_exact(to, message, expires_ms, now_ms))
-        if isinstance(message, Range):
-            return self._perform(self._ranges.on_request(to, message, now_ms))
-        return self._perform(self._serve(to, message, now_ms))
+        return self._perform(self._serve(to, message, expires_ms, now_ms, wall_ms))
 
-    def on_poll(self, to: Any, poll: Poll, now_ms: int) -> list[Out]:
+    def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> list[NodeEffect]:
         """Handle a coordinator's long poll for changes of exact keys."""
         if self._watches is None:
             return [SendReply(to, EXACT_NOT_READY)]
         return self._perform(self._watches.on_poll(to, poll, now_ms))
 
-    def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
+    def _on_exact(
+        self, to: ReplyTo, message: ExactRequest, expires_ms: int, now_ms: int
+    ) -> list[Effect]:
         if self.exact is None:  # this also refuses slot moves that include votes
             return [Reply(to, EXACT_NOT_READY)]
         if not isinstance(message, TransferRegisters):
@@ -272,33 +245,48 @@ class Node:
             return [Reply(to, UNKNOWN_TRANSFER)]
         return [*self.exact.on_transfer_registers(to, message, *offered)]
 
-    def _serve(self, to: Any, message: Any, now_ms: int) -> Sequence[Any]:
-        replica = self.replica
-        if isinstance(message, Fetch):
-            return replica.on_fetch(to, message)
+    def _serve(
+        self, to: ReplyTo, message: NodeRequest, expires_ms: int, now_ms: int, wall_ms: int
+    ) -> Sequence[Effect]:
+        # The frequent requests avoid `match`, which is slower than `isinstance`.
+        if isinstance(message, Mint):
+            return self.admission.on_mint(to, message, wall_ms)
         if isinstance(message, Merge):
-            return replica.on_merge(to, message)
-        if isinstance(message, Offer):
-            return self.target.on_offer(to, message, now_ms)
-        if isinstance(message, CommitTransfer):
-            return self.target.on_commit(to, message)
-        if isinstance(message, Copy | Scan):
-            return [page_of(replica, to, message, self._page_bytes)]
-        if isinstance(message, Compare | CompareSubtrees | Enumerate):
-            if is_valid_comparison(message, len(replica.maps)):
-                self.target.on_activity(message.partition, now_ms)
-            return answer_comparison(replica, to, message)
-        if isinstance(message, Confirm):
-            return confirm(replica, to, message, self._wall_ms - self._grace_ms)
-        if isinstance(message, Reap):
-            return reap(replica, to, message)
-        return [Reply(to, UNKNOWN_REQUEST)]
+            return self.replica.on_merge(to, message)
+        if isinstance(message, Fetch):
+            return self.replica.on_fetch(to, message)
+        if isinstance(message, ExactRequest):
+            return self._on_exact(to, message, expires_ms, now_ms)
+        return self._on_scan_or_repair(to, message, now_ms)
+
+    def _on_scan_or_repair(
+        self, to: ReplyTo, message: RepairRequest | Copy | Scan | Range, now_ms: int
+    ) -> Sequence[Effect]:
+        replica = self.replica
+        match message:
+            case Range():
+                return self._ranges.on_request(to, message, now_ms)
+            case Copy() | Scan():
+                return [page_of(replica, to, message, self._page_bytes)]
+            case Offer():
+                return self.target.on_offer(to, message, now_ms)
+            case CommitTransfer():
+                return self.target.on_commit(to, message)
+            case Compare() | CompareSubtrees() | Enumerate():
+                if is_valid_comparison(message, len(replica.maps)):
+                    self.target.on_activity(message.partition, now_ms)
+                return answer_comparison(replica, to, message)
+            case Confirm():
+                return confirm(replica, to, message, self._wall_ms - self._grace_ms)
+            case Reap():
+                return reap(replica, to, message)
+        return _refuse_unknown(to, message)
 
     @property
     def allows_fast_path(self) -> bool:
         return not self._is_removed and self.admission.has_capacity
 
-    def on_fast_path(self, to: Any, done: FastResults) -> list[Out]:
+    def on_fast_path(self, to: ReplyTo, done: FastResults) -> list[NodeEffect]:
         self._is_quiet = False
         return self._perform(self.replica.on_fast_path(to, done))
 
@@ -355,7 +343,7 @@ class Node:
         self._appended = record.position
         return done.reads + done.writes
 
-    def on_appended(self, position: int) -> list[Out]:
+    def on_appended(self, position: int) -> list[NodeEffect]:
         self._appended = max(self._appended, position)
         if self._answers_at_once:
             self._unlogged.on_appended(position)
@@ -363,12 +351,12 @@ class Node:
             self.replica.on_persisted(position)
         return self._release()
 
-    def on_synced(self, position: int) -> list[Out]:
+    def on_synced(self, position: int) -> list[NodeEffect]:
         self.synced = max(self.synced, position)
         self.replica.on_persisted(position)
         return self._release()
 
-    def on_append_failed(self, cut_back: bool = True) -> list[Out]:
+    def on_append_failed(self, cut_back: bool = True) -> list[NodeEffect]:
         """Handle a failed log append: roll back unlogged changes and request a new incarnation.
 
         The requests that made those changes are refused. If `cut_back` is false, the failed append
@@ -391,9 +379,9 @@ class Node:
         if self.exact is not None:
             self.exact.on_incarnation(incarnation)
 
-    def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
+    def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[NodeEffect]:
         self._now_ms, self._wall_ms = now_ms, wall_ms
-        effects: list[Any] = self.contact.on_tick(self.replica.hints.owners(), unreachable)
+        effects: list[Effect] = self.contact.on_tick(self.replica.hints.owners(), unreachable)
         skip = unreachable | self.contact.interrupted | self.admission.paused_peers(now_ms)
         effects += [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
         if self.replica.dots.begun:
@@ -412,37 +400,39 @@ class Node:
         self.was_quiet, self._is_quiet = self._is_quiet, True
         return self._perform(effects)
 
-    def on_stop(self) -> list[Out]:
+    def on_stop(self) -> list[NodeEffect]:
         return self._perform(self._unlogged.retry(self.replica))
 
     @property
     def has_unlogged(self) -> bool:
         return self._unlogged.needs_retry
 
-    def on_wake(self, now_ms: int) -> list[Out]:
+    def on_wake(self, now_ms: int) -> list[NodeEffect]:
         self._now_ms = max(self._now_ms, now_ms)
         exact = self.exact.on_wake(self._now_ms) if self.exact is not None else []
         ranges = self._ranges.on_wake(self._now_ms)
         watches = self._watches.on_wake(self._now_ms) if self._watches is not None else []
         return self._perform([*exact, *self.source.on_wake(self._now_ms), *ranges, *watches])
 
-    def on_votes_synced(self, position: int) -> list[Out]:
+    def on_votes_synced(self, position: int) -> list[NodeEffect]:
         return self._perform(self.exact.on_synced(position)) if self.exact is not None else []
 
-    def on_votes_failed(self, cut_back: bool) -> list[Out]:
+    def on_votes_failed(self, cut_back: bool) -> list[NodeEffect]:
         return self._perform(self.exact.on_failed(cut_back)) if self.exact is not None else []
 
     def on_peer_view(self, node: bytes, view: View) -> None:
         self.contact.on_exchanged(node)
         self.source.on_peer_view(node, view)
 
-    def on_published(self, is_durable: bool) -> list[Out]:
+    def on_published(self, is_durable: bool) -> list[NodeEffect]:
         return self._perform(self.source.on_published(is_durable))
 
-    def on_granted(self, grant: Grant, is_durable: bool) -> list[Out]:
+    def on_granted(self, grant: Grant, is_durable: bool) -> list[NodeEffect]:
         return self._perform(self.target.on_granted(grant, is_durable))
 
-    def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
+    def on_peer(
+        self, node: bytes, request: NodeRequest, reply: PeerResult, now_ms: int = 0
+    ) -> list[NodeEffect]:
         self._now_ms = max(self._now_ms, now_ms)
         out = self._dispatch_reply(node, request, reply)
         if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
@@ -452,7 +442,9 @@ class Node:
     def repair_status(self) -> dict[str, Any]:
         return {**self.rounds.status(), **self.sync.status()}
 
-    def _dispatch_reply(self, node: bytes, request: Any, reply: Any) -> list[Out]:
+    def _dispatch_reply(
+        self, node: bytes, request: NodeRequest, reply: PeerResult
+    ) -> list[NodeEffect]:
         if self.exact is not None and self.exact.has_sent(request):
             return self._perform(self.exact.on_peer(node, request, reply, self._now_ms))
         if self.sync.has_sent(request):
@@ -465,14 +457,14 @@ class Node:
             if isinstance(reply, Merged):
                 return self._perform(self.replica.on_delivered(node, self.target.must_keep))
             self.admission.on_not_delivered(node, reply, self._now_ms)
-        elif isinstance(reply, Confirmed):
-            return self._perform(self.reaper.on_confirmed(node, request, reply))
         elif isinstance(request, Confirm):
+            if isinstance(reply, Confirmed):
+                return self._perform(self.reaper.on_confirmed(node, request, reply))
             self.reaper.on_refused(request)
         return []
 
-    def _perform(self, effects: Sequence[Any]) -> list[Out]:
-        out: list[Out] = []
+    def _perform(self, effects: Sequence[Effect]) -> list[NodeEffect]:
+        out: list[NodeEffect] = []
         if self._exact_out:
             effects, self._exact_out = [*self._exact_out, *effects], []
         if self._watches is not None and self._watches.has_changes:
@@ -499,17 +491,17 @@ class Node:
                 out.append(SendToPeer(effect.node, effect.message, epoch))
         return out
 
-    def _serve_locally(self, message: Any) -> list[Out]:
+    def _serve_locally(self, message: NodeRequest) -> list[NodeEffect]:
         """Handle a request that this node sends to itself, without checking the epoch."""
         to, owned, closed = LocalCaller(message), self.replica.owned, self.source.closed
         if isinstance(message, Merge) and check_epoch(
             self._ring, owned, closed, message, ANY_EPOCH
         ):
             return self.on_peer(self.replica.node, message, CLOSED)
-        return self._perform(self._serve(to, message, self._now_ms))
+        return self._perform(self._serve(to, message, 0, self._now_ms, self._wall_ms))
 
-    def _release(self) -> list[Out]:
-        out: list[Out] = []
+    def _release(self) -> list[NodeEffect]:
+        out: list[NodeEffect] = []
         waiting, self._waiting = self._waiting, []
         for reply in waiting:
             if self._is_due(reply):
@@ -518,13 +510,16 @@ class Node:
                 self._waiting.append(reply)
         return out + self._fsync_for(self._waiting) if self._waiting else out
 
-    def _fsync_for(self, waiting: Sequence[Reply]) -> list[Out]:
+    def _fsync_for(self, waiting: Sequence[Reply]) -> list[NodeEffect]:
         due, appended = self._unlogged.due, self._appended
         wants = any(self._needs_sync(one) and max(one.after, due) <= appended for one in waiting)
         return [Fsync()] if wants else []
 
-    def _answer(self, to: Any, message: Any, out: list[Out]) -> None:
+    def _answer(
+        self, to: ReplyTo, message: NodeReply | Frames | AllRefused, out: list[NodeEffect]
+    ) -> None:
         if isinstance(to, LocalCaller):
+            assert not isinstance(message, Frames | AllRefused)
             out += self.on_peer(self.replica.node, to.request, message)
         else:
             out.append(SendReply(to, message))
@@ -541,7 +536,14 @@ class Node:
         return is_due_now or reply.after <= self._appended
 
 
-def _check_deadline(message: Any, expires_ms: int, now_ms: int, max_ms: int) -> Refused | None:
+def _refuse_unknown(to: ReplyTo, message: Never) -> list[Effect]:
+    """Refuse a message that is no request. As with `assert_never`, mypy reports a missing case."""
+    return [Reply(to, UNKNOWN_REQUEST)]
+
+
+def _check_deadline(
+    message: NodeRequest, expires_ms: int, now_ms: int, max_ms: int
+) -> Refused | None:
     if expires_ms and expires_ms < now_ms:
         return EXPIRED
     # A mint that is delayed for longer could resurrect a key whose tombstone was removed.

@@ -10,11 +10,10 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any
 
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Wake
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
-from dynamo_ray.core.messages.messages import Reply, Wake
 from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
 from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
@@ -31,7 +30,7 @@ class RangeQueries:
         self._exact: ExactOwner | None = None
         self._indexes = {False: replica.key_index, True: KeyIndex([{}])}
         # Requests that wait for the sorted index. An entry whose message is None will be refused.
-        self._waiting: deque[tuple[Any, Range | None]] = deque()
+        self._waiting: deque[tuple[ReplyTo, Range | None]] = deque()
         self._due_ms: int | None = None
 
     def begin_exact(self, exact: ExactOwner) -> None:
@@ -39,13 +38,13 @@ class RangeQueries:
         self._indexes[True] = KeyIndex(exact.registers.maps)
         exact.registers.on_changed = self._indexes[True].on_changed
 
-    def on_request(self, to: Any, message: Range, now_ms: int) -> Sequence[Any]:
+    def on_request(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Effect]:
         if self._indexes[message.exact].build_step():
             return self._answer(to, message, now_ms)
         self._waiting.append((to, message))
         return self._wake(now_ms)
 
-    def on_wake(self, now_ms: int) -> Sequence[Any]:
+    def on_wake(self, now_ms: int) -> Sequence[Effect]:
         if self._due_ms is None or now_ms + EARLY_MS < self._due_ms:
             return ()
         self._due_ms = None
@@ -62,7 +61,7 @@ class RangeQueries:
         """Refuse all waiting range requests, because the ring has changed since they arrived."""
         self._waiting = deque((to, None) for to, _ in self._waiting)
 
-    def on_tick(self, now_ms: int) -> Sequence[Any]:
+    def on_tick(self, now_ms: int) -> Sequence[Effect]:
         self._indexes[True].on_tick(now_ms)
         # A node's state machines all receive each other's timers, so duplicate timers can build up
         # between ticks. The pause gets rid of them, because `on_wake` ignores early timers.
@@ -81,7 +80,7 @@ class RangeQueries:
         exact, owned = self._exact, self._replica.owned
         return frozenset(p for p in owned if exact is None or not has_all_votes(exact, p))
 
-    def _answer(self, to: Any, message: Range, now_ms: int) -> Sequence[Reply]:
+    def _answer(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Reply]:
         replica, exact, most = self._replica, self._exact, min(message.most, MAX_KEYS)
         keys, states = self._indexes[message.exact].ranged(message.prefix, message.after, most)
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from dynamo_ray.core.messages.messages import Persist
+from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 

@@ -16,20 +16,11 @@ docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.exact import Operate
-from dynamo_ray.core.messages.messages import (
-    COLUMNS,
-    Code,
-    Effect,
-    Merge,
-    Mint,
-    Minted,
-    Refused,
-    Reply,
-    with_rows,
-)
+from dynamo_ray.core.messages.messages import COLUMNS, Code, Merge, Mint, Minted, Refused, with_rows
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.node.memory import MemoryUsage
 from dynamo_ray.core.node.space import DiskMonitor
 from dynamo_ray.core.replica.replica import Replica
@@ -79,7 +70,7 @@ class WriteAdmission:
             left.append(space.free - space.reserve)
         return max(MIN_RECHECK_BYTES, min(left, default=1 << 40) // RECHECK_DIVISOR)
 
-    def on_mint(self, to: Any, message: Mint, wall_ms: int) -> Sequence[Effect]:
+    def on_mint(self, to: ReplyTo, message: Mint, wall_ms: int) -> Sequence[Effect]:
         if self.has_capacity:
             return self._replica.on_mint(to, message, wall_ms)
         rows = [] if self.log_failed else self._rows(message)
@@ -91,7 +82,7 @@ class WriteAdmission:
         code, count = self._refusal().code, len(message.keys)
         return [_expanded(effect, rows, count, code) for effect in effects]
 
-    def merge_refusal(self, message: Any) -> Refused | None:
+    def merge_refusal(self, message: NodeRequest) -> Refused | None:
         if not isinstance(message, Merge):
             return None
         is_for_other, memory, disk = bool(message.hint_for), self.memory, self.disk
@@ -105,14 +96,14 @@ class WriteAdmission:
                 return self._refusal()
         return None
 
-    def exact_refusal(self, message: Any) -> Refused | None:
+    def exact_refusal(self, message: NodeRequest) -> Refused | None:
         memory, disk = self.memory, self.disk
         is_low = memory.is_critical or disk.is_critical
         if isinstance(message, Operate):
             is_low = memory.is_full or disk.is_low
         return self._refusal() if is_low else None
 
-    def on_not_delivered(self, node: bytes, reply: Any, now_ms: int) -> None:
+    def on_not_delivered(self, node: bytes, reply: PeerResult, now_ms: int) -> None:
         self._replica.on_not_delivered(node)
         if isinstance(reply, Refused) and reply.code in NO_SPACE_CODES:
             self._paused[node] = now_ms + PAUSE_MS

@@ -12,17 +12,17 @@ states.
 from __future__ import annotations
 
 from heapq import nsmallest
-from typing import Any
 
-from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import (
-    Compare,
     Compared,
     CompareSubtrees,
     Enumerate,
     Enumerated,
     SubtreeDigests,
 )
+from dynamo_ray.core.messages.unions import ComparisonRequest
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, root_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import digest
@@ -34,10 +34,8 @@ BAD_COMPARISON = Refused(
 )
 NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updated; try again soon")
 
-ComparisonRequest = Compare | CompareSubtrees | Enumerate
 
-
-def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> list[Effect]:
+def answer_comparison(replica: Replica, to: ReplyTo, message: ComparisonRequest) -> list[Effect]:
     if not is_valid_comparison(message, len(replica.maps)):
         return [Reply(to, BAD_COMPARISON)]
     if isinstance(message, Enumerate):
@@ -54,7 +52,7 @@ def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> 
     return [Reply(to, Compared(b"" if is_same else branches, complete), replica.queue.last)]
 
 
-def _page(replica: Replica, to: Any, message: Enumerate) -> Reply:
+def _page(replica: Replica, to: ReplyTo, message: Enumerate) -> Reply:
     held, after = replica.maps[message.partition], message.after
     there = replica.forest.keys_in(message.partition, message.buckets)
     keys = nsmallest(PAGE_KEYS + 1, (key for key in there if key > after))
@@ -82,10 +80,11 @@ def is_valid_comparison(message: ComparisonRequest, partitions: int) -> bool:
     return isinstance(message.root, bytes)
 
 
-def _are_below(numbers: Any, end: int) -> bool:
-    fits = isinstance(numbers, list | tuple) and len(numbers) <= end
-    return fits and all(_is_below(number, end) for number in numbers)
+def _are_below(numbers: object, end: int) -> bool:
+    if not isinstance(numbers, list | tuple):
+        return False
+    return len(numbers) <= end and all(_is_below(number, end) for number in numbers)
 
 
-def _is_below(number: Any, end: int) -> bool:
+def _is_below(number: object, end: int) -> bool:
     return type(number) is int and 0 <= number < end

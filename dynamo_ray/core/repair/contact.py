@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import Effect, ExchangeViews
 
 
 class Contact:
@@ -31,9 +31,7 @@ class Contact:
         if self._is_member:
             self.interrupted.discard(node)
 
-    def on_tick(
-        self, owners: Iterable[bytes], unreachable: frozenset[bytes]
-    ) -> list[ExchangeViews]:
+    def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
         """Return the exchanges of views that the hints for `owners` wait for."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)

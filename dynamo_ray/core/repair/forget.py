@@ -8,9 +8,9 @@ its requests.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
-from dynamo_ray.core.messages.messages import Effect, Merged, Reply
+from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
+from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
@@ -31,7 +31,7 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
     return [replica.record(changes)]
 
 
-def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
+def confirm(replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int) -> list[Effect]:
     """Reply, for each key in `message`, whether this node agrees to collect the key's garbage.
 
     An owner agrees if its state of the key equals the sender's, and the garbage dates from before
@@ -44,7 +44,7 @@ def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[
     return [Reply(to, Confirmed(same), replica.queue.last, durable=True)]
 
 
-def reap(replica: Replica, to: Any, message: Reap) -> list[Effect]:
+def reap(replica: Replica, to: ReplyTo, message: Reap) -> list[Effect]:
     changes = Changes()
     columns = message.keys, message.partitions, message.digests, message.writers
     for key, partition, expected, writers in zip(*columns, strict=True):

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from itertools import compress
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.messages import Effect, Send
+from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.repair.forget import purge
 from dynamo_ray.core.replica.replica import Replica

@@ -55,7 +55,7 @@ class RecordComplete:
     partitions: frozenset[int]
 
 
-Out = RequestCopy | MergeLocally | RecordComplete
+RebuildEffect = RequestCopy | MergeLocally | RecordComplete
 
 
 class _Progress:
@@ -99,7 +99,7 @@ class Rebuild:
         unreachable: frozenset[bytes],
         now: float,
         is_quiet: bool = True,
-    ) -> list[Out]:
+    ) -> list[RebuildEffect]:
         """Advance the rebuild of the partitions that are both `doubted` and `owned` by this node.
 
         Several are rebuilt at once only if the node has had no recent client traffic (`is_quiet`).
@@ -123,7 +123,7 @@ class Rebuild:
                 del self._progress[partition]
                 self._in_flight -= bool(current.node)
 
-    def on_page(self, node: bytes, request: Copy, page: Copied) -> list[Out]:
+    def on_page(self, node: bytes, request: Copy, page: Copied) -> list[RebuildEffect]:
         partition, current = request.partition, self._current(node, request)
         if current is None:
             return []
@@ -139,11 +139,11 @@ class Rebuild:
         rows = [partition] * len(page.keys)
         return [MergeLocally(partition, Merge(page.keys, rows, page.states))]
 
-    def on_failure(self, node: bytes, request: Copy) -> list[Out]:
+    def on_failure(self, node: bytes, request: Copy) -> list[RebuildEffect]:
         current = self._current(node, request)
         return self._continue(request.partition, current) if current is not None else []
 
-    def on_merged(self, partition: int, is_merged: bool) -> list[Out]:
+    def on_merged(self, partition: int, is_merged: bool) -> list[RebuildEffect]:
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
         current = self._progress.get(partition)
@@ -160,7 +160,7 @@ class Rebuild:
             self._progress.pop(partition, None)
         self._recording = frozenset()
 
-    def _on_fsynced(self, is_merged: bool) -> list[Out]:
+    def _on_fsynced(self, is_merged: bool) -> list[RebuildEffect]:
         if is_merged:
             return [RecordComplete(self._recording)]
         self._recording = frozenset()
@@ -171,18 +171,18 @@ class Rebuild:
         is_it = current is not None and (current.node, current.after) == (node, request.after)
         return current if is_it else None
 
-    def _continue(self, partition: int, current: _Progress) -> list[Out]:
+    def _continue(self, partition: int, current: _Progress) -> list[RebuildEffect]:
         current.node = b""
         self._in_flight -= 1
         return self._begin(partition) + self._start_more()
 
-    def _start_more(self) -> list[Out]:
-        out: list[Out] = []
+    def _start_more(self) -> list[RebuildEffect]:
+        out: list[RebuildEffect] = []
         while self._waiting and self._in_flight < self._max_parallel:
             out += self._begin(self._waiting.popleft())
         return out
 
-    def _begin(self, partition: int) -> list[Out]:
+    def _begin(self, partition: int) -> list[RebuildEffect]:
         current = self._progress.setdefault(partition, _Progress())
         if not self._is_enough(partition):
             for node in self._others(partition):

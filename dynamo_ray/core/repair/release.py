@@ -11,18 +11,20 @@ See the rule sealed-handover in docs/internals/invariants.md.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TypeGuard
 
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.messages import Code, Refused, Send
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, TransferCommitted
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.replica.replica import Replica
 
 
 class Release:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._questions: dict[int, Send] = {}  # by partition
+        self._questions: dict[int, Send[CommitTransfer]] = {}  # by partition
         self._in_flight: set[int] = set()
         self._ended: frozenset[bytes] = frozenset()
 
@@ -42,7 +44,7 @@ class Release:
             if question.node in self._ended or partition in self._replica.owned:
                 self._end(partition)
 
-    def on_tick(self, unreachable: frozenset[bytes]) -> list[Send]:
+    def on_tick(self, unreachable: frozenset[bytes]) -> list[Send[CommitTransfer]]:
         due = [
             question
             for partition, question in self._questions.items()
@@ -51,13 +53,13 @@ class Release:
         self._in_flight.update(question.message.partition for question in due)
         return due
 
-    def has_sent(self, request: Any) -> bool:
+    def has_sent(self, request: NodeRequest) -> TypeGuard[CommitTransfer]:
         question = (
             self._questions.get(request.partition) if isinstance(request, CommitTransfer) else None
         )
         return question is not None and question.message is request
 
-    def on_peer(self, request: CommitTransfer, reply: Any) -> None:
+    def on_peer(self, request: CommitTransfer, reply: PeerResult) -> None:
         partition = request.partition
         self._in_flight.discard(partition)
         if isinstance(reply, TransferCommitted):

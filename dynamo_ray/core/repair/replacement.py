@@ -22,7 +22,7 @@ from collections.abc import Mapping
 
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import ExchangeViews
 
 
 class SlotReplacement:

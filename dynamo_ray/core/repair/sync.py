@@ -18,16 +18,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Protocol
 
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Effect,
-    Fetch,
-    Fetched,
-    Merge,
-    Merged,
-    Refused,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Effect, Send
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
@@ -36,6 +28,7 @@ from dynamo_ray.core.messages.repair import (
     Enumerated,
     SubtreeDigests,
 )
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.repair.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
@@ -88,7 +81,7 @@ class AntiEntropy:
         self._limiter = limiter
         self._page_bytes = min(PAGE_BYTES, page_bytes)
         self._current: Comparison | None = None
-        self._request: Any = None
+        self._request: NodeRequest | None = None
         self._now_ms = self._sent_ms = NEVER
         self._comparisons = self._received = self.keys_sent = self.bytes_moved = 0
 
@@ -105,17 +98,17 @@ class AntiEntropy:
     def stop(self) -> None:
         self._current = self._request = None
 
-    def has_sent(self, request: Any) -> bool:
+    def has_sent(self, request: NodeRequest) -> bool:
         return self._request is not None and request is self._request
 
-    def on_end(self, reply: Any, now_ms: int = NEVER) -> list[Effect]:
+    def on_end(self, reply: PeerResult, now_ms: int = NEVER) -> list[Effect]:
         request, self._request = self._request, None
         self._now_ms = max(self._now_ms, now_ms)
         self._limiter.on_tick(self._now_ms)
         if not self._schedule.is_urgent:
             self._limiter.spend(0, self._now_ms - self._sent_ms)
         current = self._current
-        if current is None or _is_still_hashing(request, reply):
+        if current is None or request is None or _is_still_hashing(request, reply):
             return []
         if isinstance(request, Fetch) and isinstance(reply, Fetched):
             return self._on_fetched(current, request, reply)
@@ -175,7 +168,7 @@ class AntiEntropy:
         self._comparisons += 1
         self._current = None
 
-    def _send(self, node: bytes, message: Any) -> list[Effect]:
+    def _send(self, node: bytes, message: NodeRequest) -> list[Effect]:
         self._request, self._sent_ms = message, self._now_ms
         return [Send(node, message)]
 
@@ -214,7 +207,7 @@ class AntiEntropy:
         self._spend(sum(map(len, states)))
         return Merge(keys, [current.task.partition] * len(keys), states)
 
-    def _on_reply(self, current: Comparison, request: Any, reply: Any) -> bool:
+    def _on_reply(self, current: Comparison, request: NodeRequest, reply: PeerResult) -> bool:
         if isinstance(request, Compare) and isinstance(reply, Compared):
             return self._on_compared(current, reply)
         if isinstance(request, CompareSubtrees) and isinstance(reply, SubtreeDigests):
@@ -292,7 +285,7 @@ class AntiEntropy:
         self.bytes_moved += count
 
 
-def _is_still_hashing(request: Any, reply: Any) -> bool:
+def _is_still_hashing(request: NodeRequest, reply: PeerResult) -> bool:
     is_refused = isinstance(reply, Refused) and reply.code == Code.NOT_READY
     return is_refused and isinstance(request, Compare)
 

@@ -26,10 +26,11 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import Effect, ExchangeViews, Publish, Send, Wake
 from dynamo_ray.core.messages.exact import TransferRegisters
-from dynamo_ray.core.messages.messages import Code, Effect, Merge, Refused, Send, Wake
+from dynamo_ray.core.messages.messages import Code, Merge, Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
@@ -38,7 +39,6 @@ from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import PAGE_KEYS, AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.values import value
 
 MAX_LAG_KEYS = 100  # few enough keys to hash and send while writes are blocked
 MAX_CLOSED_MS = 3000
@@ -130,11 +130,11 @@ class SlotTransfer:
             self._begin(Step.FINISHING)
         return [*self.sync.advance(now_ms), *self._commit_if_due()]
 
-    def has_sent(self, request: Any) -> bool:
+    def has_sent(self, request: NodeRequest) -> bool:
         is_own = self._message is not None and request is self._message
         return is_own or self.sync.has_sent(request)
 
-    def on_peer(self, request: Any, reply: Any, now_ms: int) -> list[Effect]:
+    def on_peer(self, request: NodeRequest, reply: PeerResult, now_ms: int) -> list[Effect]:
         self._replied_ms = now_ms
         if self.sync.has_sent(request):
             return [*self.sync.on_end(reply, now_ms), *self._commit_if_due()]
@@ -159,7 +159,7 @@ class SlotTransfer:
         return self._send(votes.next(self._token, is_closed=self.step is Step.COMMITTING))
 
     def _on_votes_reply(
-        self, votes: VoteTransfer, request: TransferRegisters, reply: Any, now_ms: int
+        self, votes: VoteTransfer, request: TransferRegisters, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         if not votes.on_page_reply(request, reply):
             self.step = Step.FAILED
@@ -241,21 +241,6 @@ EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles
 MAX_COMMITTED_MS = 300  # how long a sealed slot waits for others
 
 
-@value
-class Publish:
-    """Effect: save the new owners of `slots` to disk, then announce them to the other members.
-
-    `doubted` lists the partitions that this node took over without their data. They must be saved
-    as doubted first, or the node would consider them complete after a restart.
-    """
-
-    slots: Mapping[int, Slot]
-    doubted: frozenset[int] = frozenset()
-
-
-Out = Effect | Publish | ExchangeViews | Wake
-
-
 class TransferSource:
     def __init__(self, replica: Replica, settings: Settings) -> None:
         limits = settings.limits
@@ -327,7 +312,7 @@ class TransferSource:
 
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
-    ) -> list[Out]:
+    ) -> list[Effect]:
         if unreachable != self._unreachable:
             self._sources = None
         self._now_ms, self._unreachable = now_ms, unreachable
@@ -335,7 +320,7 @@ class TransferSource:
         self._limiter.on_tick(now_ms, self._share)
         if self.is_idle:
             return []
-        out: list[Out] = [*self._inheriting.exchanges_due(unreachable)]
+        out: list[Effect] = [*self._inheriting.exchanges_due(unreachable)]
         out += self._release.on_tick(unreachable)
         for transfer in self._transfers.values():
             if transfer.should_abort(now_ms, unreachable):
@@ -351,31 +336,31 @@ class TransferSource:
             )
         return TRANSFER_SHARE / (self._sources or 1)
 
-    def on_wake(self, now_ms: int) -> list[Out]:
+    def on_wake(self, now_ms: int) -> list[Effect]:
         self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
         self._limiter.on_tick(self._now_ms)
-        out: list[Out] = []
+        out: list[Effect] = []
         for transfer in self._transfers.values():
             if transfer.is_copying:
                 out += transfer.advance(self._now_ms)
         return out + self._advance()
 
-    def has_sent(self, request: Any) -> bool:
+    def has_sent(self, request: NodeRequest) -> bool:
         return self._release.has_sent(request) or self._sender(request) is not None
 
-    def _sender(self, request: Any) -> SlotTransfer | None:
+    def _sender(self, request: NodeRequest) -> SlotTransfer | None:
         # Most requests are for the slot that is being copied, which is among the latest.
         latest_first = reversed(self._transfers.values())
         return next((one for one in latest_first if one.has_sent(request)), None)
 
-    def on_peer(self, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
+    def on_peer(self, request: NodeRequest, reply: PeerResult, now_ms: int = 0) -> list[Effect]:
         self._now_ms = max(self._now_ms, now_ms)
         if self._release.has_sent(request):
             self._release.on_peer(request, reply)
             return []
         transfer = self._sender(request)
         assert transfer is not None
-        out: list[Out] = [*transfer.on_peer(request, reply, self._now_ms)]
+        out: list[Effect] = [*transfer.on_peer(request, reply, self._now_ms)]
         if transfer.step is Step.FAILED:
             self._abort_failed()
             if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
@@ -385,14 +370,14 @@ class TransferSource:
             return out  # the move has sent its next request, and the batch is as it was
         return out + self._advance()
 
-    def _retry_soon(self, slot: int) -> list[Out]:
+    def _retry_soon(self, slot: int) -> list[Effect]:
         # Epochs differ briefly whenever another slot of the same partition has just moved.
         delay_ms = self._epoch_retry_ms.get(slot, EPOCH_RETRY_MS)
         self._epoch_retry_ms[slot] = min(2 * delay_ms, RETRY_MS)
         self._retry_at_ms[slot] = self._now_ms + delay_ms
         return [Wake(delay_ms)] if delay_ms < RETRY_MS else []
 
-    def on_published(self, is_durable: bool) -> list[Out]:
+    def on_published(self, is_durable: bool) -> list[Effect]:
         published, self._publishing = self._publishing, {}
         targets: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
@@ -423,9 +408,9 @@ class TransferSource:
             "bytes": self._bytes + sum(transfer.sync.bytes_moved for transfer in transfers),
         }
 
-    def _advance(self) -> list[Out]:
+    def _advance(self) -> list[Effect]:
         self._abort_failed()
-        out: list[Out] = []
+        out: list[Effect] = []
         while self._may_begin_another() and (offer := self._offer_next()):
             out += offer
         first = next((one for one in self._transfers.values() if one.is_copying), None)
@@ -440,7 +425,7 @@ class TransferSource:
         # A giver that pauses half of the time can begin its next move during a pause.
         return are_small and len(copying) < (self._begun_slots if self._share > 0.5 else 1)
 
-    def _schedule_wake(self) -> list[Out]:
+    def _schedule_wake(self) -> list[Effect]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
         pauses_ms = [
             transfer.sync.delay_ms for transfer in self._transfers.values() if transfer.is_copying
@@ -457,7 +442,7 @@ class TransferSource:
                 self._end_transfer(transfer)
         self._update_closed()
 
-    def _offer_next(self) -> list[Out]:
+    def _offer_next(self) -> list[Effect]:
         for slot, request in self._transfer_requests.items():
             if slot not in self._transfers and self._may_offer(slot, request):
                 partition, size, votes = slot // self._copies, self._page_bytes, None
@@ -478,7 +463,7 @@ class TransferSource:
         is_due = self._retry_at_ms.get(slot, 0) <= self._now_ms
         return is_whole and is_due and request.target not in self._unreachable
 
-    def _close_ready(self) -> list[Out]:
+    def _close_ready(self) -> list[Effect]:
         ready = [transfer for transfer in self._transfers.values() if transfer.step is Step.READY]
         if not ready or not self._is_batch_due(ready):
             return []
@@ -513,7 +498,7 @@ class TransferSource:
         if transfer.is_unthrottled:
             self._unthrottled.add(transfer.slot)
 
-    def _due_to_publish(self) -> list[Out]:
+    def _due_to_publish(self) -> list[Effect]:
         inheriting, due = self._inheriting, self._inheriting.to_publish()
         slots = {s: own for s, own in self._taken_back.items() if s not in inheriting.slots} | due
         committed = self._committed()

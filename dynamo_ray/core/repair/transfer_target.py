@@ -18,14 +18,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import compress
-from typing import Any
 
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply
+from dynamo_ray.core.messages.effects import Effect, Grant, Reply, ReplyTo
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
-from dynamo_ray.core.values import value
 
 KEYS_PER_TICK = 200
 PARTITIONS_PER_TICK = 64
@@ -45,23 +44,6 @@ LOG_NOT_READY = Refused(
 GRANT_FAILED = Refused(
     Code.READ_ONLY, "this node could not save the received slot to disk; retry later"
 )
-
-
-@value
-class Grant:
-    """Effect: record on disk that this node must keep the data that it received in a slot move.
-
-    The record protects the data from cleanup until the node becomes the slot's owner. When it is
-    written, the server calls `on_granted`.
-    """
-
-    # The server first waits until the slot's data is in the log. It does not write the record if a
-    # change of the view has cancelled the move by then (`Receiver.is_current`).
-
-    to: Any
-    partition: int
-    slot: int
-    generation: int
 
 
 @dataclass(slots=True)
@@ -125,7 +107,7 @@ class TransferTarget:
             return None
         return session.slot, session.generation
 
-    def on_offer(self, to: Any, message: Offer, now_ms: int) -> list[Effect | Grant]:
+    def on_offer(self, to: ReplyTo, message: Offer, now_ms: int) -> list[Effect]:
         refused = self._refused(message) if self._replica.dots.begun else LOG_NOT_READY
         if refused is not None:
             return [Reply(to, refused)]
@@ -136,7 +118,7 @@ class TransferTarget:
         )
         return [Reply(to, Offered(token))]
 
-    def on_commit(self, to: Any, message: CommitTransfer) -> list[Effect | Grant]:
+    def on_commit(self, to: ReplyTo, message: CommitTransfer) -> list[Effect]:
         if self._is_complete(message):  # the giver asks whether it may delete its copy
             return [Reply(to, TransferCommitted())]
         session = self._sessions.get(message.partition)
@@ -154,7 +136,7 @@ class TransferTarget:
             return False
         return self._placement.view.generation(commit.slot) >= commit.generation
 
-    def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
+    def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect]:
         if not self.is_current(grant):
             return [Reply(grant.to, UNKNOWN_TRANSFER)]
         if not is_durable:

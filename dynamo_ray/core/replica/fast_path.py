@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from dynamo_ray.core.messages.messages import Persist
+from dynamo_ray.core.messages.effects import Persist
 
 
 class FastChanges(Protocol):

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
 
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy, CopyWithin, Scan, Scanned
 from dynamo_ray.core.replica.replica import Replica
 
@@ -18,7 +17,7 @@ COPY_KEYS = 200
 SCAN_KEYS = 2000
 
 
-def page_of(replica: Replica, to: Any, message: Copy | Scan, max_bytes: int) -> Reply:
+def page_of(replica: Replica, to: ReplyTo, message: Copy | Scan, max_bytes: int) -> Reply:
     """Return the reply, addressed to `to`, to a request for one page of a partition.
 
     A `Scan` gets only keys. A `Copy` also gets their states, up to about `max_bytes` bytes.

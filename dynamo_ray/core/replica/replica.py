@@ -8,13 +8,12 @@ rolled back. See the rule persist-first in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.effects import Effect, Persist, Renew, Reply, ReplyTo, Send
 from dynamo_ray.core.messages.messages import (
     Code,
-    Effect,
     Fetch,
     Fetched,
     Frames,
@@ -22,11 +21,7 @@ from dynamo_ray.core.messages.messages import (
     Merged,
     Mint,
     Minted,
-    Persist,
     Refused,
-    Renew,
-    Reply,
-    Send,
 )
 from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
@@ -128,7 +123,7 @@ class Replica:
     def on_incarnation(self, incarnation: bytes) -> None:
         self.dots.begin(incarnation)
 
-    def on_mint(self, to: Any, message: Mint, now_ms: int) -> list[Effect]:
+    def on_mint(self, to: ReplyTo, message: Mint, now_ms: int) -> list[Effect]:
         """Mint a version for each key in `message` at wall time `now_ms`, and reply to `to`.
 
         Some keys may fail while the others succeed.
@@ -144,7 +139,7 @@ class Replica:
             self._add_hints(message.hint_for, message, held, changes)
         return self._persist(to, minted, changes, message.keys)
 
-    def on_merge(self, to: Any, message: Merge) -> list[Effect]:
+    def on_merge(self, to: ReplyTo, message: Merge) -> list[Effect]:
         """Merge the states in `message` into this node's data, and reply to `to`."""
         if not all(map(is_canonical, message.states)):
             return [Reply(to, CORRUPT)]
@@ -158,7 +153,7 @@ class Replica:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
         return self._persist(to, Merged(), changes, message.keys, message.durable)
 
-    def on_fetch(self, to: Any, message: Fetch) -> list[Effect]:
+    def on_fetch(self, to: ReplyTo, message: Fetch) -> list[Effect]:
         """Reply to `to` with the states of the requested keys, once those states are in the log."""
         maps = self.maps
         states = [
@@ -171,7 +166,7 @@ class Replica:
         complete = self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
         return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 
-    def on_fast_path(self, to: Any, done: FastResults) -> list[Effect]:
+    def on_fast_path(self, to: ReplyTo, done: FastResults) -> list[Effect]:
         effects: list[Effect] = []
         if (changed := done.changes) is not None:
             self._on_fast_changes(changed)
@@ -250,7 +245,7 @@ class Replica:
     def on_not_delivered(self, owner: bytes) -> None:
         self.hints.settled(owner)
 
-    def _send_reads(self, to: Any, done: FastResults) -> list[Effect]:
+    def _send_reads(self, to: ReplyTo, done: FastResults) -> list[Effect]:
         waits = [self.queue.pending_at(keys) for _, _, keys in done.read_keys]
         if not any(waits):
             return [Reply(to, Frames(done.reads))]
@@ -418,8 +413,8 @@ class Replica:
 
     def _persist(
         self,
-        to: Any,
-        message: Any,
+        to: ReplyTo,
+        message: Minted | Merged,
         changes: Changes,
         keys: Sequence[bytes],
         durable: bool = False,

@@ -53,7 +53,7 @@ class TooFewOwners:
     is_lost: bool = False
 
 
-Effect = RequestPage | FetchView | Listed | TooFewOwners
+ListingEffect = RequestPage | FetchView | Listed | TooFewOwners
 Answer = Page | EpochMismatch | Unsupported | None
 
 
@@ -65,14 +65,16 @@ class ExactListing:
         self._retries = StaleRingRetries()
         self._after = b""
 
-    def start(self) -> list[Effect]:
+    def start(self) -> list[ListingEffect]:
         return [RequestPage(node, self._after, self._epoch) for node in self._owners]
 
-    def on_ring(self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> list[Effect]:
+    def on_ring(
+        self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes
+    ) -> list[ListingEffect]:
         self._owners, self._epoch = owners, epoch
         return self.start()
 
-    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
+    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[ListingEffect]:
         most_without = len(self._owners) // 2
         if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
             return []

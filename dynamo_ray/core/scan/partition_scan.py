@@ -71,7 +71,7 @@ class ScanDone:
     missing: frozenset[bytes]
 
 
-Effect = RequestPage | FetchView | Rows | ScanDone
+ScanEffect = RequestPage | FetchView | Rows | ScanDone
 
 
 class PartitionScan:
@@ -83,11 +83,11 @@ class PartitionScan:
         self._missing: set[bytes] = set()
         self._place(stand_ins, owners, epoch)
 
-    def start(self) -> list[Effect]:
+    def start(self) -> list[ScanEffect]:
         self._at_owners = False
         return self._request(self._stand_ins) or self._request_from_owners()
 
-    def on_pages(self, pages: Mapping[bytes, Page | EpochMismatch | None]) -> list[Effect]:
+    def on_pages(self, pages: Mapping[bytes, Page | EpochMismatch | None]) -> list[ScanEffect]:
         refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
         for node, page in pages.items():
             if page is None:
@@ -105,7 +105,7 @@ class PartitionScan:
 
     def on_ring(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes
-    ) -> list[Effect]:
+    ) -> list[ScanEffect]:
         """Resume reading a partition, using the nodes and epoch from a newly fetched view."""
         if (list(stand_ins), list(owners)) == (self._stand_ins, self._owners):
             return self._request_from_owners() if self._at_owners else self.start()
@@ -119,19 +119,19 @@ class PartitionScan:
         self._silent: set[bytes] = set()
         self._doubted: set[bytes] = set()
 
-    def _request(self, nodes: Sequence[bytes], epoch: bytes | None = None) -> list[Effect]:
+    def _request(self, nodes: Sequence[bytes], epoch: bytes | None = None) -> list[ScanEffect]:
         answered = self._silent.union(self._pages)
         return [RequestPage(node, self._after, epoch) for node in nodes if node not in answered]
 
-    def _request_from_owners(self) -> list[Effect]:
+    def _request_from_owners(self) -> list[ScanEffect]:
         self._at_owners = True
         return self._request(self._owners, self._epoch) or self._end_window()
 
-    def _end_window(self) -> list[Effect]:
+    def _end_window(self) -> list[ScanEffect]:
         self._missing |= self._silent | self._doubted
         end = min((page.keys[-1] for page in self._pages.values() if not page.last), default=None)
         rows = merged(self._pages.values(), end)
-        effects: list[Effect] = [rows] if rows.keys else []
+        effects: list[ScanEffect] = [rows] if rows.keys else []
         if end is None:
             return [*effects, ScanDone(frozenset(self._missing))]
         self._after = end

@@ -34,7 +34,7 @@ class KeyPage:
     old: int = 0
 
 
-Effect = RequestPage | FetchView | KeyPage
+RangeEffect = RequestPage | FetchView | KeyPage
 Answer = Ranged | EpochMismatch | Unsupported | None
 
 
@@ -55,14 +55,14 @@ class PrefixListing:
         self._old: set[bytes] = set()
         self._ring, self._unreachable = ring, away
 
-    def start(self) -> list[Effect]:
+    def start(self) -> list[RangeEffect]:
         skipped = self._silent.union(self._pages, self._unreachable)
         nodes = [one.node for one in self._ring.members if one.node not in skipped]
         return [RequestPage(node, self._request.after, self._ring.epoch) for node in nodes] or [
             self._end()
         ]
 
-    def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[Effect]:
+    def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[RangeEffect]:
         if ring.epoch != self._ring.epoch:
             # Start over, so that a slot's old and new owner are not both counted (rule same-ring).
             self._pages.clear()
@@ -74,10 +74,10 @@ class PrefixListing:
         received = {node: page for node, page in pages.items() if isinstance(page, Ranged)}
         return not self._coverage(self._pages | received)[1]
 
-    def on_late(self) -> list[Effect]:
+    def on_late(self) -> list[RangeEffect]:
         return [self._end()]
 
-    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
+    def on_pages(self, pages: Mapping[bytes, Answer]) -> list[RangeEffect]:
         refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
         for node, page in pages.items():
             if isinstance(page, Ranged):

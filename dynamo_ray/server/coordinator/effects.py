@@ -8,10 +8,10 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
-from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToNode
+from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, CoordinatorEffect, ToNode
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, wall_ms
@@ -25,7 +25,7 @@ FULL = Refused(Code.OVERLOADED, "the coordinator's queues to storage nodes are f
 
 class EffectRunner:
     def __init__(
-        self, server: Member, machine: BaseCoordinator[Any], max_unsent: float = math.inf
+        self, server: Member, machine: BaseCoordinator[Any, Any], max_unsent: float = math.inf
     ) -> None:
         self._server = server
         self.machine = machine
@@ -57,14 +57,15 @@ class EffectRunner:
     def on_tick(self, now: float) -> None:
         self.perform(self.machine.on_tick(now, wall_ms()))
 
-    def perform(self, out: list[Out]) -> None:
+    def perform(self, out: list[CoordinatorEffect]) -> None:
         for effect in out:
             if isinstance(effect, ToNode):
                 self._send(effect)
             elif isinstance(effect, ExchangeViews):
                 self._server.exchange(effect.node)
             else:
-                effect.to(effect.message)
+                answer: Any = effect.to
+                answer(effect.message)
         wakes_at = self.machine.wakes_at()
         if wakes_at is not None and wakes_at < self._wakes_at:
             self._wake_at(wakes_at)

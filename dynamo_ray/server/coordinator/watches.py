@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dynamo_ray.core.coordination.watches import CoordinatorWatches, Out, PollNode
+from dynamo_ray.core.coordination.watches import CoordinatorWatches, PollNode, WatchEffect
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.long_polls import POLL_TIMEOUT_S
 from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll
@@ -38,12 +38,13 @@ class WatchRunner:
     def stop(self) -> None:
         self.perform(self.machine.on_stop(runtime.monotonic()))
 
-    def perform(self, out: list[Out]) -> None:
+    def perform(self, out: list[WatchEffect]) -> None:
         for effect in out:
             if isinstance(effect, PollNode):
                 self._send(effect)
             else:
-                effect.to(effect.message)
+                answer: Any = effect.to
+                answer(effect.message)
 
     def _send(self, effect: PollNode) -> None:
         peer, on_end = self._server.peers.get(effect.node), partial(self._on_end, effect)

@@ -10,14 +10,12 @@ If that file exists at startup but the registers do not, the node knows that it 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.exact.registers import PersistVotes
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.census import Census, scan_registers
@@ -117,9 +115,9 @@ class ExactKeyDriver:
             self._server.spawn(self._write_marker())
 
     async def _write_marker(self) -> None:
-        storage, registers = self._server.storage, self._registers
+        registers = self._registers
         try:
-            is_saved = await asyncio.to_thread(storage.persist_view, self._server.view)
+            is_saved = await self._server.save_view(self._server.view)
             self._has_marker = is_saved and await registers.begin_queued()
         except StorageError as error:
             _log.error("cannot start voting on exact keys, will retry: %s", error)

@@ -10,7 +10,13 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.repair import Copied
-from dynamo_ray.core.repair.rebuild import MergeLocally, Out, Rebuild, RecordComplete, RequestCopy
+from dynamo_ray.core.repair.rebuild import (
+    MergeLocally,
+    Rebuild,
+    RebuildEffect,
+    RecordComplete,
+    RequestCopy,
+)
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
@@ -47,7 +53,7 @@ class RebuildDriver:
         # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 
-    def _perform(self, out: list[Out]) -> None:
+    def _perform(self, out: list[RebuildEffect]) -> None:
         # `out` can grow during the loop, because a request to an unconnected node fails at once.
         for effect in out:
             if isinstance(effect, RequestCopy):

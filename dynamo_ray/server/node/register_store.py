@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica.hints import Hints

@@ -14,30 +14,29 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, get_args
 
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.epochs import ExchangeViews, check_epoch
-from dynamo_ray.core.messages.exact import RecoverRegisters
-from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
-from dynamo_ray.core.messages.messages import (
-    AllRefused,
-    Code,
-    Fetch,
-    Frames,
-    Merge,
-    Mint,
+from dynamo_ray.core.messages.effects import (
+    ExchangeViews,
+    Fsync,
+    Grant,
+    NodeEffect,
     Persist,
-    Refused,
+    PersistVotes,
+    Publish,
     Renew,
     Reply,
+    SendReply,
     Wake,
 )
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.epochs import check_epoch
+from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
+from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
@@ -51,12 +50,11 @@ from dynamo_ray.core.messages.repair import (
     Reap,
     Scan,
 )
+from dynamo_ray.core.messages.unions import ExactRequest
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.census import Census, scan_states
-from dynamo_ray.core.node.node import EXACT_REQUESTS, Fsync, Node, Out, SendReply
-from dynamo_ray.core.repair.transfer_source import Publish
-from dynamo_ray.core.repair.transfer_target import Grant
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
@@ -89,7 +87,7 @@ STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, CommitTransfer.KIND)
-_EXACT = tuple(request.KIND for request in EXACT_REQUESTS)
+_EXACT = tuple(request.KIND for request in get_args(ExactRequest))
 _FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
 _NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
 _log = logging.getLogger("dynamo_ray.server")
@@ -115,6 +113,7 @@ class NodeServer(Member):
         storage.init_replica(replica)
         self._exact_keys = ExactKeyDriver(self, registers)
         self.node = Node(replica, config.settings, self.placement, storage.granted)
+        self.node.on_view_saved(storage.saved_view)
         self._census = Census(replica.maps, scan_states)
         self.incarnation = b""
         self._log = Writer[Persist](
@@ -161,13 +160,6 @@ class NodeServer(Member):
                 message = from_fields(kind, fields[2:])
             except BadMessageError as error:
                 message = Refused(Code.BAD_REQUEST, str(error))
-        if isinstance(message, RecoverRegisters) and not self.storage.is_saved(self.view):
-            # The view must be on disk first. Otherwise, after a power loss, both this node and the
-            # node that it replaced might count as heirs.
-            message = Refused(
-                Code.NOT_READY,
-                "the node has not yet saved the latest membership view to disk; try again",
-            )
         if isinstance(message, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(message))
             return
@@ -266,6 +258,7 @@ class NodeServer(Member):
         refusal = check_epoch(self.ring, frozenset(), frozenset(), asked, epoch)
         replies = self._exact_keys.page(later, asked) if refusal is None else [Reply(to, refusal)]
         for reply in replies:
+            assert not isinstance(reply.message, Frames)
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
 
     def _repair(self, connection: Any, call: int, fields: list[Any]) -> None:
@@ -298,16 +291,17 @@ class NodeServer(Member):
 
     # ---- effects
 
-    def perform(self, out: Sequence[Out]) -> None:
+    def perform(self, out: Sequence[NodeEffect]) -> None:
         self._dispatch(out)
         if self._appends:
             self._log.write_soon()
 
-    def _dispatch(self, out: Sequence[Out]) -> None:
+    def _dispatch(self, out: Sequence[NodeEffect]) -> None:
         for effect in out:
             if isinstance(effect, SendReply):
-                (connection, call, *_), message = effect.to, effect.message
-                self.request_metrics.on_answer(effect.to, message)
+                to: Any = effect.to
+                (connection, call, *_), message = to, effect.message
+                self.request_metrics.on_answer(to, message)
                 if isinstance(message, Frames):
                     connection.reply_frames(message.frames)
                 elif isinstance(message, AllRefused):
@@ -406,9 +400,15 @@ class NodeServer(Member):
         if is_durable:
             self.node.replica.doubted -= sure & self.node.to_rebuild
 
+    async def save_view(self, view: View) -> bool:
+        """Merge `view` into the view on disk. Return False if it could not be written."""
+        is_saved = await asyncio.to_thread(self.storage.persist_view, view)
+        self.node.on_view_saved(self.storage.saved_view)
+        return is_saved
+
     async def _persist_view(self) -> None:
         # A failure is harmless: after a restart, the node gets the view from other members.
-        await asyncio.to_thread(self.storage.persist_view, self.view)
+        await self.save_view(self.view)
         self._saving_view = False
 
     async def _publish(self, effect: Publish) -> None:
@@ -417,7 +417,7 @@ class NodeServer(Member):
         known, doubted = merge_views(self.view, view), effect.doubted
         is_durable = not doubted or await self.run_on_writer(self.storage.doubt, doubted)
         is_durable = is_durable and not self._exact_keys.blocks_view_save
-        is_durable = is_durable and await asyncio.to_thread(self.storage.persist_view, known)
+        is_durable = is_durable and await self.save_view(known)
         if is_durable:
             self.learn(view)
             self._spread(widely=True)  # forwarding alone often misses a coordinator
@@ -471,7 +471,7 @@ class NodeServer(Member):
         self.rebuild.on_tick(unreachable, now)
         self._features.on_tick()
         may_save = not self._saving_view and not self._exact_keys.blocks_view_save
-        if now >= self._next_save_at and may_save and not self.storage.is_saved(self.view):
+        if now >= self._next_save_at and may_save and not self.node.is_view_saved:
             self._saving_view, self._next_save_at = True, now + SAVE_VIEW_EVERY_S
             self.spawn(self._persist_view())
         self.housekeeping.on_tick(now)

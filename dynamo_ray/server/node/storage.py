@@ -13,14 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
-from dynamo_ray.core.messages.messages import Persist
+from dynamo_ray.core.messages.effects import Grant, Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair.transfer_target import Grant
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import new_map
@@ -109,6 +107,7 @@ class NodeStorage:
             "suspect": found.suspect,
             "notes": found.notes[:20],
         }
+        self.saved_view = View()
         self.had_view = False
         """True if a saved membership view was found in the data directory at startup."""
         self.fsyncs = Histogram()
@@ -120,7 +119,6 @@ class NodeStorage:
         self._positions: deque[tuple[float, int]] = deque()
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1
-        self._saved_view = self._seen = View()
         self._view_lock, self._sync_lock = runtime.Lock(), runtime.Lock()
         self._is_closed = False
         # The log is kept for `_keep_s` anyway, so more frequent snapshots would free no space.
@@ -283,12 +281,6 @@ class NodeStorage:
     def doubt(self, partitions: frozenset[int]) -> bool:
         return self._try_write(self._store.doubt, partitions)
 
-    def is_saved(self, view: View) -> bool:
-        """True if the view saved on disk already includes everything in `view`."""
-        if view is not self._seen and merge_views(self._saved_view, view) is self._saved_view:
-            self._seen = view  # checked at every tick, nearly always for the same view
-        return view is self._seen
-
     def persist_view(self, view: View) -> bool:
         """Merge `view` into the view saved on disk. Return False if it could not be written."""
         # Only this node publishes who gets its slots, so if that is not saved, no other member can
@@ -297,7 +289,7 @@ class NodeStorage:
         with self._view_lock:
             if self._is_closed:  # another process may use the directory by now
                 return False
-            newer = merge_views(self._saved_view, view)
+            newer = merge_views(self.saved_view, view)
             try:
                 save_view(self._disk, newer)
             except SyncFailedError as error:
@@ -305,7 +297,7 @@ class NodeStorage:
             except StorageError as error:
                 _log.error("the membership view could not be saved: %s", error)
                 return False
-            self._saved_view = newer
+            self.saved_view = newer
         return True
 
     @property
@@ -336,8 +328,8 @@ class NodeStorage:
     def recover_view(self, view: View) -> View:
         known = load_view(self._disk)
         self.had_view = known is not None
-        self._saved_view = known or View()
-        return merge_views(view, self._saved_view)
+        self.saved_view = known or View()
+        return merge_views(view, self.saved_view)
 
     def close(self, has_unlogged: bool = False) -> None:
         """Wait for other threads to finish their writes to the directory, and close the log.

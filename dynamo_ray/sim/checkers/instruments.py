@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.exact import gc
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import LATEST
-from dynamo_ray.core.messages.messages import Mint, Persist
+from dynamo_ray.core.messages.effects import Persist, PersistVotes
+from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.kinds import KNOWN, NEWS
-from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
+from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.replica.fast_path import FastChanges

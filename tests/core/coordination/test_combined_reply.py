@@ -6,15 +6,8 @@ from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import CombinedReply, Failed
 from dynamo_ray.core.coordination.rerouting import Part
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Fetch,
-    Fetched,
-    Merge,
-    Merged,
-    Refused,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
 
 KEYS = [b"a", b"b", b"c"]
 FIRST, SECOND = Part([0, 2], b"A" * 8, None, b""), Part([1], b"B" * 8, None, b"")

@@ -18,7 +18,7 @@ from dynamo_ray.core.coordination.speculation import (
     MIN_WAIT_S,
 )
 from dynamo_ray.core.membership.ring import Ring, claim, partition_of
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     Code,

@@ -10,8 +10,8 @@ import pytest
 from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import PAUSE_S, ExactRequests
 from dynamo_ray.core.membership.ring import claim, partition_of
+from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.encoding import TOO_OLD
-from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from tests.core.coordination.test_coordinator import never_heard

@@ -12,16 +12,8 @@ from hypothesis import strategies as st
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Done,
-    Failure,
-    Fetch,
-    Fetched,
-    GetOutcome,
-    Merge,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Done, GetOutcome, Send
+from dynamo_ray.core.messages.messages import Code, Failure, Fetch, Fetched, Merge
 from dynamo_ray.core.versions.merge import merge
 from tests.core.histories import dot, node_id, state, version
 

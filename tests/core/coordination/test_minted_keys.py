@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, MintedKeys
-from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted, PutOutcome
+from dynamo_ray.core.messages.effects import PutOutcome
+from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import stored_put_id

@@ -9,7 +9,8 @@ from dynamo_ray.core.coordination.fairness import QueuedRequest
 from dynamo_ray.core.coordination.operation import Operation
 from dynamo_ray.core.coordination.rerouting import Part
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.messages import Merge, Send
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import node_id
 

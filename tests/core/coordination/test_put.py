@@ -13,16 +13,8 @@ from hypothesis import strategies as st
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Done,
-    Failure,
-    Merge,
-    Mint,
-    Minted,
-    PutOutcome,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Done, PutOutcome, Send
+from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import stored_put_id

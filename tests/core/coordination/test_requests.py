@@ -7,17 +7,8 @@ from typing import Any
 
 from dynamo_ray.core.coordination.requests import GetRequest, PutRequest, RoutingContext
 from dynamo_ray.core.membership.ring import Member, claim, partition_of
-from dynamo_ray.core.messages.messages import (
-    ClientGet,
-    ClientPut,
-    Code,
-    Failure,
-    GetDone,
-    GetOutcome,
-    PutDone,
-    PutOutcome,
-    Send,
-)
+from dynamo_ray.core.messages.effects import GetOutcome, PutOutcome, Send
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Failure, GetDone, PutDone
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.context import ContextKeys

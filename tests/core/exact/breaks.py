@@ -20,7 +20,7 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.removal import Garbage, Remover
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply
 
 BREAKS: dict[str, Callable[[Any], None]] = {}
 

@@ -29,11 +29,12 @@ from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import PaxosPhase
-from dynamo_ray.core.exact.registers import PersistVotes, Registers
+from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send
 from dynamo_ray.core.messages.exact import (
     Forget,
     Kind,
@@ -43,7 +44,7 @@ from dynamo_ray.core.messages.exact import (
     Vote,
     Voted,
 )
-from dynamo_ray.core.messages.messages import Refused, Reply, Send
+from dynamo_ray.core.messages.messages import Refused
 from tests.core.exact.breaks import BREAKS
 from tests.core.exact.world import founded
 

@@ -7,10 +7,10 @@ from typing import Any
 from dynamo_ray.core.exact.ballots import initial_acceptor_ids, make_ballot
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_transfer_registers
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.messages.exact import Vote
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import node_id, placement

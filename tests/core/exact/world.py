@@ -24,12 +24,12 @@ from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact import content, gc
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import Slot, View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import Placement, placed
+from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send, Wake
 from dynamo_ray.core.messages.exact import (
     ExactDone,
     Kind,
@@ -40,7 +40,7 @@ from dynamo_ray.core.messages.exact import (
     Vote,
     Voted,
 )
-from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send, Wake
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history

@@ -13,8 +13,8 @@ from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.following import (
     LEADER_TIMEOUT_S,
     REPLACE_AFTER_S,
-    Effect,
     Follower,
+    FollowerEffect,
     Publish,
     SetWeight,
     StartNode,
@@ -57,7 +57,7 @@ class Model:
     def learn(self, view: View) -> None:
         self.placement = self.placement.learn(view)
 
-    def perform(self, effect: Effect) -> None:
+    def perform(self, effect: FollowerEffect) -> None:
         match effect:
             case StartNode(m) if m.machine not in self.broken:
                 self.actors[m.name] = m
@@ -81,7 +81,7 @@ class Model:
             for name, m in self.actors.items()
         }
 
-    def decide(self) -> list[Effect]:
+    def decide(self) -> list[FollowerEffect]:
         self.now += ROUND_S
         self.follower.on_journal(self.follower.journal, self.now)
         machines = self.machines, self.draining
@@ -219,7 +219,7 @@ def test_successor_finishes_a_decided_replacement_once_the_other_owners_are_comp
     assert model.decide() == [unsent]
 
 
-def decided_but_unsent() -> tuple[Model, Effect]:
+def decided_but_unsent() -> tuple[Model, FollowerEffect]:
     model = Model(3)
     del model.machines["m3"]
     model.add("m4")

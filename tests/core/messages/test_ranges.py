@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.messages import Code, Persist, Wake
+from dynamo_ray.core.messages.effects import Persist, Wake
+from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
 from dynamo_ray.core.messages.summaries import summary_from
 from dynamo_ray.core.node import ranges

@@ -14,7 +14,7 @@ from dynamo_ray.core.client.waits import MAX_READS, Waits
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.messages import long_polls
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.long_polls import Subscribers, Subscription, is_failure
+from dynamo_ray.core.messages.long_polls import Subscribers, Subscription
 from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 
 ID = b"s" * 16
@@ -45,7 +45,7 @@ class Link:
     def deliver_reply(self, is_lost=False):
         self.replies += self.far.take_replies(self.now)
         if self.replies and self.near.is_open((reply := self.replies.popleft()).to):
-            if is_lost or is_failure(reply.message):
+            if is_lost or reply.message.is_lost:
                 ended = self.near.reset()
             else:
                 ended = self.near.on_notices(reply.to, reply.message)

@@ -10,7 +10,7 @@ from dynamo_ray.core.exact.ballots import Register, initial_acceptor_ids, make_b
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.node import exact_pages

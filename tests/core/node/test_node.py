@@ -10,23 +10,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.exact.ballots import initial_acceptor_ids
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.epochs import ANY_EPOCH, ExchangeViews
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Fetch,
-    Fetched,
-    Merge,
-    Merged,
-    Minted,
+from dynamo_ray.core.messages.effects import (
+    ExchangeViews,
+    Fsync,
     Persist,
-    Refused,
     Renew,
+    SendReply,
+    SendToPeer,
 )
+from dynamo_ray.core.messages.epochs import ANY_EPOCH
+from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Minted, Refused
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node import unlogged
-from dynamo_ray.core.node.node import Fsync, Node, SendReply, SendToPeer
+from dynamo_ray.core.node.node import VIEW_NOT_SAVED, Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.replica.replica import Replica
@@ -461,3 +462,17 @@ def test_answer_to_an_old_repair_does_not_complete_a_hint_delivery() -> None:
     assert at.replica.hints.of(b"k") == B and delivery.message.durable
     at.on_peer(B, delivery.message, Merged())
     assert not at.replica.hints.of(b"k")
+
+
+def test_registers_are_sent_to_a_recovering_acceptor_only_once_the_view_is_on_disk() -> None:
+    at, settings = node(), Settings(partitions=2)
+    known = placement(Ring(2, 1, (Member(A, "a"), Member(B, "b")), (A, B)), settings)
+    at.begin_exact(ExactOwner(A, settings, known, [{}, {}]))
+    request = RecoverRegisters(OWNED, initial_acceptor_ids(1), b"", accepts_loss=True)
+    for generation in 1, 2:
+        before, known = known, known.learn(View(slots={FOREIGN: Slot(generation, B)}))
+        at.on_placement(known)
+        at.on_view_saved(before.view)
+        assert answers(ask(at, request)) == [VIEW_NOT_SAVED]
+        at.on_view_saved(known.view)
+        assert list(map(type, answers(ask(at, request)))) == [RecoveredRegisters]

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.messages.effects import Persist, SendReply
 from dynamo_ray.core.messages.messages import (
     Code,
     Fetch,
@@ -16,11 +17,10 @@ from dynamo_ray.core.messages.messages import (
     Merged,
     Mint,
     Minted,
-    Persist,
     Refused,
 )
 from dynamo_ray.core.node.memory import HARD_LIMIT, MemoryUsage
-from dynamo_ray.core.node.node import Node, SendReply
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskMonitor, DiskSpace
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import MIB

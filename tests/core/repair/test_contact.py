@@ -3,7 +3,7 @@
 import pytest
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.epochs import ExchangeViews
+from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.repair.contact import Contact
 
 ME, A, B = b"me", b"a", b"b"

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.messages import Code, Merge, Merged, Persist, Refused
+from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPeer
+from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
-from dynamo_ray.core.node.node import Fsync, Node, SendReply, SendToPeer
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.repair.pace import RateLimiter
 from dynamo_ray.core.repair.reap import COST_PER_TICK, KEYS_PER_SLICE
 from dynamo_ray.core.repair.rounds import RepairSchedule

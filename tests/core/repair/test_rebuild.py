@@ -12,8 +12,8 @@ from dynamo_ray.core.repair.rebuild import (
     MAX_PARALLEL,
     PAUSE_S,
     MergeLocally,
-    Out,
     Rebuild,
+    RebuildEffect,
     RecordComplete,
     RequestCopy,
 )
@@ -51,7 +51,7 @@ class World:
         while out:
             out = out[1:] + self.perform(out[0])
 
-    def perform(self, effect: Out) -> list[Out]:
+    def perform(self, effect: RebuildEffect) -> list[RebuildEffect]:
         if isinstance(effect, RecordComplete):
             self.doubted -= effect.partitions
             self.rebuild.on_recorded()

@@ -10,16 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Fetch,
-    Fetched,
-    Merge,
-    Merged,
-    Persist,
-    Refused,
-    Renew,
-)
+from dynamo_ray.core.messages.effects import Persist, Renew, SendReply, SendToPeer
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import (
     Compare,
     Compared,
@@ -28,7 +20,7 @@ from dynamo_ray.core.messages.repair import (
     Enumerated,
     SubtreeDigests,
 )
-from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
+from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.repair import sync as syncs
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica

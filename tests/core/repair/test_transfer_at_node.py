@@ -20,14 +20,18 @@ from dynamo_ray.core.membership.membership import (
 )
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.epochs import (
-    CLOSED,
-    OTHER_EPOCH,
+from dynamo_ray.core.messages.effects import (
     ExchangeViews,
-    check_epoch,
-    epoch_for,
+    Grant,
+    LocalCaller,
+    Persist,
+    Publish,
+    Reply,
+    Send,
+    SendReply,
 )
-from dynamo_ray.core.messages.messages import LocalCaller, Merge, Persist, Reply, Send
+from dynamo_ray.core.messages.epochs import CLOSED, OTHER_EPOCH, check_epoch, epoch_for
+from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compared,
@@ -37,14 +41,13 @@ from dynamo_ray.core.messages.repair import (
     Reap,
     TransferCommitted,
 )
-from dynamo_ray.core.node.node import Node, SendReply
-from dynamo_ray.core.repair.transfer_source import Publish, TransferSource
+from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.repair.transfer_source import TransferSource
 from dynamo_ray.core.repair.transfer_target import (
     ALREADY_OWNED,
     ALREADY_RECEIVING,
     GRANT_FAILED,
     UNKNOWN_TRANSFER,
-    Grant,
     TransferTarget,
 )
 from dynamo_ray.core.replica.replica import Replica

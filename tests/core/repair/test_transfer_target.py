@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.membership import Slot, View
-from dynamo_ray.core.messages.messages import Code, Merge, Minted, Persist, Refused
+from dynamo_ray.core.messages.effects import Fsync, Grant, Persist, SendReply
+from dynamo_ray.core.messages.messages import Code, Merge, Minted, Refused
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,
     Compare,
@@ -15,8 +16,7 @@ from dynamo_ray.core.messages.repair import (
     Offered,
     TransferCommitted,
 )
-from dynamo_ray.core.node.node import Fsync, SendReply
-from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS, Grant
+from dynamo_ray.core.repair.transfer_target import KEYS_PER_TICK, SESSION_MS
 from tests.core.transfers import (
     ALONE,
     CLIENT,

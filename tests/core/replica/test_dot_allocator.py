@@ -7,7 +7,8 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dynamo_ray.core.messages.messages import Mint, Reply
+from dynamo_ray.core.messages.effects import Reply
+from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.replica import NOT_READY, Replica
 from dynamo_ray.core.settings import Settings

@@ -8,20 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.messages.messages import (
-    Code,
-    Effect,
-    Fetch,
-    Fetched,
-    Merge,
-    Merged,
-    Mint,
-    Minted,
-    Persist,
-    Renew,
-    Reply,
-    Send,
-)
+from dynamo_ray.core.messages.effects import Effect, Persist, Renew, Reply, Send
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import COMBINE_BYTES
 from dynamo_ray.core.settings import Limits, Settings

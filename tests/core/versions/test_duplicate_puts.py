@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted, Send
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted
 from dynamo_ray.core.messages.ranges import has_value
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import (

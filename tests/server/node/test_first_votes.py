@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.registers import PersistVotes
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
@@ -80,9 +80,10 @@ class Registers:
 
 
 def driver_of(registers, confirmed) -> ExactKeyDriver:
-    storage = SimpleNamespace(had_view=True, persist_view=lambda view: True)
+    storage = SimpleNamespace(had_view=True)
     server = SimpleNamespace(storage=storage, view=None, spawn=asyncio.ensure_future)
     server.node = SimpleNamespace(on_votes_synced=confirmed.append)
+    server.save_view = lambda view: asyncio.sleep(0, True)
     server.perform = lambda effects: None
     return ExactKeyDriver(server, registers)
 

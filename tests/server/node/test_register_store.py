@@ -16,10 +16,10 @@ from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.exact.ballots import initial_acceptor_ids
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_voting_as
-from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA
 from dynamo_ray.server.node import snapshots, storage

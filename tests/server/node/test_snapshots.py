@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.messages.messages import Persist
+from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.repair.pace import BYTES_PER_SECOND, MAX_PAUSE_S, pause_after
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times

@@ -1,0 +1,172 @@
+"""Effects: the I/O that a state machine returns as data, for its server to perform."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Generic, TypeAlias, TypeVar
+
+from dynamo_ray.core.membership.membership import Slot
+from dynamo_ray.core.messages.messages import AllRefused, Failure, Frames
+from dynamo_ray.core.messages.unions import DataRequest, NodeReply, NodeRequest
+from dynamo_ray.core.values import value
+
+ReplyTo: TypeAlias = object
+"""A server's address for the reply to a request. It is opaque: the core only hands it back."""
+
+R_co = TypeVar("R_co", bound=NodeRequest, covariant=True)
+
+
+@value
+class Send(Generic[R_co]):
+    """Effect: send a request to `node`. Its reply or failure comes back as an event."""
+
+    node: bytes
+    message: R_co
+
+
+@value
+class Reply:
+    """Effect: send a reply once the log is persisted up to the append numbered `after`.
+
+    If `durable` is set, wait until it is also fsynced, whatever the durability level.
+    """
+
+    to: ReplyTo
+    message: NodeReply | Frames
+    after: int = 0
+    durable: bool = False
+
+
+@value
+class LocalCaller:
+    """The reply address of a request that a node sends to itself."""
+
+    request: NodeRequest
+
+
+@value
+class Persist:
+    """Effect: append the states of these keys to the log, then call `on_persisted(position)`.
+
+    `position` is the sequence number of this append. A state of None removes the key from this
+    node. `hints` names, for each key, the owners for which this node keeps it as a stand-in.
+    """
+
+    position: int
+    partitions: Sequence[int]
+    keys: Sequence[bytes]
+    states: Sequence[bytes | None]  # whole states or deltas
+    hints: Sequence[bytes]  # concatenated node ids (rule copy-with-hint)
+
+
+@value
+class Renew:
+    """Effect: start a new incarnation of this node, because an append to its log failed."""
+
+
+@value
+class Wake:
+    """Effect: call `on_wake` after this time."""
+
+    after_ms: int
+
+
+@value
+class PersistVotes:
+    """Effect: log and fsync changed registers of exact keys, then call `Registers.on_synced`.
+
+    `states` holds the encoded register of each key, or None to delete it.
+    """
+
+    position: int
+    partitions: Sequence[int]
+    keys: Sequence[bytes]
+    states: Sequence[bytes | None]
+    hints: Sequence[bytes] = ()
+
+
+@value
+class Publish:
+    """Effect: save the new owners of `slots` to disk, then announce them to the other members.
+
+    `doubted` lists the partitions that this node took over without their data. They must be saved
+    as doubted first, or the node would consider them complete after a restart.
+    """
+
+    slots: Mapping[int, Slot]
+    doubted: frozenset[int] = frozenset()
+
+
+@value
+class Grant:
+    """Effect: record on disk that this node must keep the data that it received in a slot move.
+
+    The record protects the data from cleanup until the node becomes the slot's owner. When it is
+    written, the server calls `on_granted`.
+    """
+
+    # The server first waits until the slot's data is in the log. It does not write the record if a
+    # change of the view has cancelled the move by then (`Receiver.is_current`).
+
+    to: ReplyTo
+    partition: int
+    slot: int
+    generation: int
+
+
+@value
+class ExchangeViews:
+    """Effect: exchange views with `node`, because it disagrees about a partition's owners."""
+
+    node: bytes
+
+
+@value
+class SendReply:
+    """Effect: send a reply now."""
+
+    to: ReplyTo
+    message: NodeReply | Frames | AllRefused
+
+
+@value
+class SendToPeer:
+    """Effect: send a request to another node, and pass the result to `Node.on_peer`."""
+
+    node: bytes
+    message: NodeRequest
+    epoch: bytes
+
+
+@value
+class Fsync:
+    """Effect: fsync the log, because a reply is waiting for it."""
+
+
+@value
+class PutOutcome:
+    contexts: Sequence[bytes | None]
+    failures: Sequence[Failure] = ()
+
+
+@value
+class GetOutcome:
+    states: Sequence[bytes | None]
+    degraded: bool = False
+    failures: Sequence[Failure] = ()
+
+
+@value
+class Done:
+    """Effect: answer the caller. Replication or read repair may continue afterwards."""
+
+    outcome: PutOutcome | GetOutcome
+
+
+_Direct = Persist | PersistVotes | Renew | Publish | Grant | ExchangeViews | Wake
+NodeEffect = SendReply | SendToPeer | Fsync | _Direct
+"""All that a storage node's server performs."""
+Effect = Reply | Send[NodeRequest] | _Direct
+"""What the parts of a node return. `Node` holds each Reply back, and adds an epoch to each Send."""
+OperationEffect = Send[DataRequest] | Done
+"""What a put or get returns to its coordinator."""

@@ -1,0 +1,88 @@
+"""The families of messages, as unions. A message that is in none of them cannot be encoded."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.messages.exact import (
+    Ballots,
+    ClientExact,
+    CutoffSet,
+    ExactDone,
+    FetchedExact,
+    FetchExact,
+    Forget,
+    Forgotten,
+    ListBallots,
+    Operate,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
+    SetCutoff,
+    TransferRegisters,
+    Vote,
+    Voted,
+)
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    ClientTraced,
+    Fetch,
+    Fetched,
+    GetDone,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    PutDone,
+    Refused,
+    Traced,
+)
+from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compare,
+    Compared,
+    CompareSubtrees,
+    Confirm,
+    Confirmed,
+    Copied,
+    Copy,
+    Enumerate,
+    Enumerated,
+    Offer,
+    Offered,
+    Reap,
+    Scan,
+    Scanned,
+    SubtreeDigests,
+    TransferCommitted,
+)
+from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
+
+# ---- between members
+
+DataRequest = Mint | Merge | Fetch
+"""A read or write of ordinary keys."""
+AcceptorRequest = Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
+"""What the owners of exact keys send to each other."""
+ExactRequest = AcceptorRequest | Operate | FetchExact | TransferRegisters
+ComparisonRequest = Compare | CompareSubtrees | Enumerate
+RepairRequest = ComparisonRequest | Confirm | Reap | Offer | CommitTransfer
+CoordinatorRequest = DataRequest | Operate | FetchExact
+"""What a coordinator sends to the owners of a client's keys."""
+NodeRequest = DataRequest | ExactRequest | RepairRequest | Copy | Scan | Range
+
+AcceptorReply = Voted | RecoveredRegisters | Forgotten | Ballots | CutoffSet
+ExactReply = AcceptorReply | ExactDone | FetchedExact | RegistersTransferred | Notices
+RepairReply = Compared | SubtreeDigests | Enumerated | Confirmed | Offered | TransferCommitted
+PageReply = Copied | Scanned | Ranged
+NodeReply = Minted | Merged | Fetched | ExactReply | RepairReply | PageReply | Refused
+PeerResult = NodeReply | None
+"""A node's reply, or None if the request failed or timed out."""
+
+# ---- between a client and a coordinator
+
+ClientRequest = ClientPut | ClientGet | ClientExact
+ClientReply = PutDone | GetDone | ExactDone | Refused
+
+Request = NodeRequest | Poll | ClientRequest | ClientRange | ClientPoll | ClientTraced
+Message = Request | NodeReply | ClientReply | RangeDone | Traced
