@@ -9,7 +9,7 @@ from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_conten
 from dynamo_ray.client.bulk_write import WriteOptions
 from dynamo_ray.cluster.by_address import client_at
 from dynamo_ray.cluster.connecting import ConnectArguments
-from dynamo_ray.cluster.datasets import Reading, Writing, tables, write_tables
+from dynamo_ray.cluster.datasets import ReadSpec, WriteSpec, tables, write_tables
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.crdt.encoding import decode
 from tests.crdt.samples import UNREADABLE, uncompacted_set
@@ -41,14 +41,14 @@ def way(cluster):
 
 
 def rows_of(cluster, prefix, siblings="error", codec=None):
-    found = tables(Reading(way(cluster), siblings, codec, prefix.encode()), range(4))
+    found = tables(ReadSpec(way(cluster), siblings, codec, prefix.encode()), range(4))
     rows = [row for table in found for row in table.to_pylist()]
     return [(row["key"][len(prefix) :], row["value"]) for row in rows]
 
 
 def write(cluster, prefix, rows):
     table = pa.Table.from_pylist([{"k": prefix.encode() + key, "v": one} for key, one in rows])
-    tally = write_tables(Writing(way(cluster), ("k", "v"), None, WriteOptions(w=3)), [table])
+    tally = write_tables(WriteSpec(way(cluster), ("k", "v"), None, WriteOptions(w=3)), [table])
     assert (tally.objects, tally.refused) == (len(rows), 0)
 
 
