@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import runpy
 import sysconfig
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -85,7 +86,8 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     checksum = runpy.run_path(str(sources / "sources.py"))["checksum_of"](sources)
     extension = Extension(
         MODULE,
-        sorted(map(str, sources.glob("*.c"))),
+        sorted(map(str, sources.rglob("*.c"))),
+        include_dirs=[str(sources)],
         define_macros=[("_GNU_SOURCE", "1"), ("SOURCES", str(checksum))],
         # Calls to hidden functions are direct, and can be inlined within a file.
         extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden", *flags],
@@ -95,6 +97,7 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     command.build_lib = folder
     command.build_temp = str(Path(folder, "objects"))
     command.ensure_finalized()
+    command.build_extensions = lambda: _build_in_parallel(command, extension)
     if not any(Path(one, "Python.h").exists() for one in command.include_dirs):
         raise FileNotFoundError(
             "Python.h was not found; install Python's headers and a C compiler"
@@ -109,6 +112,19 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
             else f"the C compiler failed; fix the errors that a build with {ENVIRONMENT}=1 shows"
         ) from error
     return Path(command.get_ext_fullpath(MODULE))
+
+
+def _build_in_parallel(command: Any, extension: Any) -> None:
+    """Build the extension with one compiler process per core. setuptools would use only one."""
+    compile_files = command.compiler.compile
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        command.compiler.compile = lambda files, **options: list(
+            pool.map(lambda file: compile_files([file], **options)[0], files)
+        )
+        try:
+            command.build_extension(extension)
+        finally:
+            command.compiler.compile = compile_files
 
 
 def _works(compiler: Any, folder: str) -> bool:

@@ -1,7 +1,6 @@
 /* Helpers for big-endian numbers, byte ranges and growable buffers. All memory comes from Python's
  * allocator, so that tests can make any allocation fail. */
-#ifndef DYNAMO_RAY_BYTES_H
-#define DYNAMO_RAY_BYTES_H
+#pragma once
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -105,5 +104,3 @@ static inline bool append_or_raise(Buffer *buffer, const void *bytes, size_t siz
     return size == 0 ||
            (reserve_or_raise(buffer, size) != NULL && append_bytes(buffer, (Slice){bytes, size}));
 }
-
-#endif

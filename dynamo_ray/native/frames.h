@@ -1,8 +1,7 @@
 /* Reads and writes frames of the wire protocol, whose layout wire/frames.py describes. */
-#ifndef DYNAMO_RAY_FRAMES_H
-#define DYNAMO_RAY_FRAMES_H
+#pragma once
 
-#include "checks.h"
+#include "hash/hashes.h"
 #include "msgpack.h"
 
 enum { FRAME_HEAD = 12 };
@@ -58,5 +57,3 @@ static inline void clear_buffer(Buffer *buffer) {
         buffer->cap = 0;
     }
 }
-
-#endif

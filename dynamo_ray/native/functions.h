@@ -1,6 +1,5 @@
 /* Declares the functions and types that the other C files add to the extension module. */
-#ifndef DYNAMO_RAY_FUNCTIONS_H
-#define DYNAMO_RAY_FUNCTIONS_H
+#pragma once
 
 #include "bytes.h"
 
@@ -15,34 +14,33 @@ PyObject *replay(PyObject *module, PyObject *args);
 PyObject *fill(PyObject *module, PyObject *args);
 
 /* Each function below adds to the module, and returns -1 on error.
- * Add Table, the map from keys to states (mapping.c). */
+ * Add Table, the map from keys to states (table/mapping.c). */
 int add_table(PyObject *module);
 
-/* Add Node, a storage node's fast path (node.c). */
+/* Add Node, a storage node's fast path (node/node.c). */
 int add_node(PyObject *module);
 
-/* Add Lease and Link, which serve requests while the event loop waits (lease.c). */
-int add_lease(PyObject *module);
+/* Add InlineServer and InlineConnection, which serve requests while the event loop waits
+ * (loop/inline_server.c). */
+int add_inline_server(PyObject *module);
 
-/* Add Poller, that wait itself, if this system has epoll (poller.c). */
+/* Add Poller, that wait itself, if this system has epoll (loop/poller.c). */
 int add_poller(PyObject *module);
 
-/* Add Cipher, which encrypts and decrypts TLS records (cipher.c). */
+/* Add Cipher, which encrypts and decrypts TLS records (loop/cipher.c). */
 int add_cipher(PyObject *module);
 
-/* Add Front, a coordinator's fast path (front.c). */
-int add_front(PyObject *module);
+/* Add Coordinator, a coordinator's fast path (coordinator/coordinator.c). */
+int add_coordinator(PyObject *module);
 
-/* Add Kept, the base class for the results of gets (kept.c). */
-int add_kept(PyObject *module);
+/* Add FoundBase, the base class for the results of gets (client/results.c). */
+int add_results(PyObject *module);
 
-/* Add the client's helpers for batches of keys (columns.c). */
+/* Add the client's helpers for batches of keys (client/columns.c). */
 int add_columns(PyObject *module);
 
-/* Add crc32, if it is faster than zlib's on this CPU (sums.c). */
-int add_sums(PyObject *module);
+/* Add crc32, if it is faster than zlib's on this CPU (hash/crc32.c). */
+int add_crc32(PyObject *module);
 
-/* Add Sender, a client's fast path for single operations (sender.c). */
+/* Add Sender, a client's fast path for single operations (client/sender.c). */
 int add_sender(PyObject *module);
-
-#endif

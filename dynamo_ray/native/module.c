@@ -1,5 +1,5 @@
 /* Defines the extension module. */
-#include "checks.h"
+#include "hash/hashes.h"
 #include "functions.h"
 #include "timing.h"
 
@@ -38,9 +38,9 @@ static int assertions_are_active(void) {
 }
 
 PyMODINIT_FUNC PyInit__compiled(void) {
-    int (*const parts[])(PyObject *) = {add_node, add_table, add_front,   add_kept,  add_sender,
-                                        add_sums, add_lease, add_columns, add_poller,
-                                        add_cipher};
+    int (*const parts[])(PyObject *) = {add_node,   add_table, add_coordinator,   add_results,
+                                        add_sender, add_crc32, add_inline_server, add_columns,
+                                        add_poller, add_cipher};
     crc32_init();
     PyObject *result = timing_init() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)

@@ -2,8 +2,7 @@
  *
  * Unsupported or truncated input sets the reader's `failed` flag. Further reads are then harmless,
  * so callers need to check the flag only once, at the end. Lengths are validated before use. */
-#ifndef DYNAMO_RAY_MSGPACK_H
-#define DYNAMO_RAY_MSGPACK_H
+#pragma once
 
 #include "bytes.h"
 
@@ -144,5 +143,3 @@ static inline void put_bytes(Buffer *buffer, const uint8_t *bytes, size_t size) 
         buffer->size += size;
     }
 }
-
-#endif

@@ -7,8 +7,9 @@ int timing_init(void) {
     PyObject *histogram = PyImport_ImportModule("dynamo_ray.core.metrics.histogram");
     PyObject *seq = histogram == NULL ? NULL : PyObject_GetAttrString(histogram, "BOUNDS");
     Py_ssize_t count = seq == NULL ? -1 : PySequence_Size(seq);
-    if (count > MOST_BOUNDS) PyErr_SetString(PyExc_ValueError,
-        "histogram.BOUNDS has more than 63 entries; raise MOST_BOUNDS in timing.h");
+    if (count > MOST_BOUNDS)
+        PyErr_SetString(PyExc_ValueError,
+                        "histogram.BOUNDS has more than 63 entries; raise MOST_BOUNDS in timing.h");
     for (Py_ssize_t i = 0; i < count && !PyErr_Occurred(); i++) {
         PyObject *bound = PySequence_GetItem(seq, i);
         if (bound != NULL) bounds[i] = PyFloat_AsDouble(bound);

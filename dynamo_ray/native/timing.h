@@ -1,6 +1,5 @@
 /* Clock readings, and latency histograms with the same buckets as core/metrics/histogram.py. */
-#ifndef DYNAMO_RAY_TIMING_H
-#define DYNAMO_RAY_TIMING_H
+#pragma once
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -30,5 +29,3 @@ void hist_record(Histogram *hist, double seconds, uint64_t count);
 
 /* Return the histogram as a Python tuple: (count per bucket, total seconds). */
 PyObject *hist_to_tuple(const Histogram *hist);
-
-#endif

@@ -1,0 +1,158 @@
+/* Helpers that process a client's whole batch of keys or values in one call. They give the same
+ * results as the slower Python code in client/arguments.py and wire/frames.py. */
+#include "functions.h"
+#include "frames.h"
+
+enum { SEED_SIZE = 16, COUNTER_SIZE = 4, MAX_DEPTH = 8 };
+
+/* This is the first pass over a caller's keys and values, which are rarely in the CPU's cache. So
+ * it also prefetches what later passes read of a bytes object: its hash and first bytes. */
+static PyObject *types_of(PyObject *Py_UNUSED(module), PyObject *iterable) {
+    PyObject *items = PySequence_Fast(iterable, "a column must be iterable");
+    PyObject *types = items == NULL ? NULL : PySet_New(NULL);
+    PyTypeObject *last = NULL; /* skips the set insertion while the type repeats */
+    for (Py_ssize_t i = 0; types != NULL && i < PySequence_Fast_GET_SIZE(items); i++) {
+        PyObject *item = PySequence_Fast_GET_ITEM(items, i);
+        __builtin_prefetch((const void *)((uintptr_t)item + sizeof(PyBytesObject)));
+        if (Py_TYPE(item) == last) continue;
+        last = Py_TYPE(item);
+        if (PySet_Add(types, (PyObject *)last)) Py_CLEAR(types);
+    }
+    Py_XDECREF(items);
+    return types;
+}
+
+/* Compute the total and the greatest length of a column's items. Returns false on error. */
+static bool measure(PyObject *column, Py_ssize_t *total, Py_ssize_t *longest) {
+    PyObject *items = PySequence_Fast(column, "a column must be a sequence");
+    Py_ssize_t length = items == NULL ? -1 : 0;
+    *total = *longest = 0;
+    for (Py_ssize_t i = 0; length >= 0 && i < PySequence_Fast_GET_SIZE(items); i++) {
+        PyObject *item = PySequence_Fast_GET_ITEM(items, i);
+        length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item)
+                 : item == Py_None        ? 0
+                                          : PyObject_Size(item);
+        *total += length;
+        if (length > *longest) *longest = length;
+    }
+    Py_XDECREF(items);
+    return length >= 0;
+}
+
+static PyObject *length_of(PyObject *Py_UNUSED(module), PyObject *column) {
+    Py_ssize_t total, longest;
+    return measure(column, &total, &longest) ? PyLong_FromSsize_t(total) : NULL;
+}
+
+static PyObject *longest_of(PyObject *Py_UNUSED(module), PyObject *column) {
+    Py_ssize_t total, longest;
+    return measure(column, &total, &longest) ? PyLong_FromSsize_t(longest) : NULL;
+}
+
+/* put_ids(seed, count): derive each id by adding its index to the seed's last four bytes. */
+static PyObject *put_ids(PyObject *Py_UNUSED(module), PyObject *args) {
+    const char *seed;
+    Py_ssize_t size, count;
+    if (!PyArg_ParseTuple(args, "y#n", &seed, &size, &count)) return NULL;
+    if (size != SEED_SIZE || count < 0 || count > UINT32_MAX) {
+        PyErr_SetString(PyExc_ValueError,
+                        "put_ids() needs a 16-byte seed and a count from 0 to 2**32 - 1");
+        return NULL;
+    }
+    uint32_t first = read_u32((const uint8_t *)seed + SEED_SIZE - COUNTER_SIZE);
+    PyObject *ids = PyList_New(count);
+    for (Py_ssize_t i = 0; ids != NULL && i < count; i++) {
+        PyObject *id = PyBytes_FromStringAndSize(seed, SEED_SIZE);
+        if (id == NULL) {
+            Py_CLEAR(ids);
+            break;
+        }
+        write_u32((uint8_t *)PyBytes_AS_STRING(id) + SEED_SIZE - COUNTER_SIZE, first + (uint32_t)i);
+        PyList_SET_ITEM(ids, i, id);
+    }
+    return ids;
+}
+
+/* ---- frames */
+
+static void put_text(Buffer *out, const char *text, size_t size) {
+    if (size < 32) {
+        put_byte(out, (uint8_t)(0xA0 | size));
+    } else {
+        int tag = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
+        put_byte(out, (uint8_t)(0xD9 + tag));
+        put_number(out, size, (size_t)1 << tag);
+    }
+    uint8_t *pos = reserve(out, size);
+    if (pos == NULL) return;
+    memcpy(pos, text, size);
+    out->size += size;
+}
+
+static bool put_int(Buffer *out, PyObject *number) {
+    int overflow;
+    long long value = PyLong_AsLongLongAndOverflow(number, &overflow);
+    if (overflow || value < 0) return false; /* negative numbers are never sent */
+    put_uint(out, (uint64_t)value);
+    return true;
+}
+
+/* Append `item` as msgpack. Returns false if it is of a type or size that Python must handle. */
+static bool put_item(Buffer *out, PyObject *item, int depth) {
+    if (PyBytes_CheckExact(item)) {
+        if (PyBytes_GET_SIZE(item) > UINT32_MAX) return false;
+        put_bytes(out, (const uint8_t *)PyBytes_AS_STRING(item), (size_t)PyBytes_GET_SIZE(item));
+        return true;
+    }
+    if (item == Py_None || PyBool_Check(item)) {
+        put_byte(out, item == Py_None ? 0xC0 : item == Py_True ? 0xC3 : 0xC2);
+        return true;
+    }
+    if (PyLong_CheckExact(item)) return put_int(out, item);
+    if (PyUnicode_CheckExact(item)) {
+        Py_ssize_t size;
+        const char *text = PyUnicode_AsUTF8AndSize(item, &size);
+        if (text == NULL || size > UINT32_MAX) return false;
+        put_text(out, text, (size_t)size);
+        return true;
+    }
+    if ((!PyList_CheckExact(item) && !PyTuple_CheckExact(item)) || depth == MAX_DEPTH) return false;
+    Py_ssize_t count = PySequence_Fast_GET_SIZE(item);
+    if (count > UINT32_MAX) return false;
+    put_array(out, (size_t)count);
+    for (Py_ssize_t i = 0; i < count; i++)
+        if (!put_item(out, PySequence_Fast_GET_ITEM(item, i), depth + 1)) return false;
+    return true;
+}
+
+static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
+    static Buffer out; /* safe to share: no Python code runs while it is in use */
+    if (reserve(&out, FRAME_HEAD) != NULL) out.size = FRAME_HEAD;
+    bool is_packed =
+        put_item(&out, fields, 0) && out.size - FRAME_HEAD <= UINT32_MAX && end_frame(&out, 0);
+    PyErr_Clear(); /* the Python packer will raise its own error for the item */
+    PyObject *frame = is_packed
+                          ? PyBytes_FromStringAndSize((const char *)out.ptr, (Py_ssize_t)out.size)
+                          : Py_NewRef(Py_None);
+    clear_buffer(&out);
+    return frame;
+}
+
+static PyMethodDef functions[] = {
+    {"types_of", types_of, METH_O, "Return the set of the types of an iterable's items."},
+    {"length_of", length_of, METH_O, "Return the total length of the items; None counts as 0."},
+    {"longest_of", longest_of, METH_O, "Return the length of the longest item; None counts as 0."},
+    {"put_ids", put_ids, METH_VARARGS, "Return `count` distinct put ids from a random seed."},
+    {NULL, NULL, 0, NULL},
+};
+
+/* `pack` is exported only if the C checksum is fast. Otherwise Python's packer is faster. */
+static PyMethodDef fast_crc_functions[] = {
+    {"pack", pack, METH_O, "Encode a message as a frame, or return None if Python must do it."},
+    {NULL, NULL, 0, NULL},
+};
+
+int add_columns(PyObject *module) {
+    if (PyModule_AddFunctions(module, functions)) return -1;
+    return has_fast_crc32 ? PyModule_AddFunctions(module, fast_crc_functions) : 0;
+}

@@ -1,0 +1,470 @@
+/* A client's fast path: sends one put or get to a coordinator, and receives the reply.
+ *
+ * A program that awaits each operation has only one in flight, so it needs no queue or accounting.
+ * `submit` sends the request and returns a future, which `take` resolves when the reply arrives. If
+ * anything unusual happens, client/transport/single_requests.py calls `detach` to move the
+ * operation to the slow path. Operations also take the slow path while others are in flight, unless
+ * the sender is pipelined: routing by key leaves too few operations for each coordinator to form
+ * batches. */
+#include "client/sender.h"
+
+#include <structmember.h>
+#include <unistd.h>
+
+#include "coordinator/parser.h"
+#include "frames.h"
+#include "functions.h"
+
+enum { BASIC_OPTIONS = 2 }; /* the fast path supports only the first two RequestOptions */
+
+/* method names */
+static PyObject *open_now, *open_calls, *send_now, *send_soon, *create_future, *set_result, *done;
+
+void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
+    assert(sender->waiting < MAX_PIPELINED);
+    sender->requests[sender->waiting++] = (SentRequest){operation->kind,
+                                                        operation->call,
+                                                        Py_NewRef(waiter),
+                                                        Py_NewRef(operation->row),
+                                                        Py_NewRef(operation->options),
+                                                        now};
+}
+
+void clear_request(Sender *sender, size_t at) {
+    if (at >= sender->waiting) return;
+    SentRequest *requests = sender->requests, ended = requests[at];
+    memmove(&requests[at], &requests[at + 1], (--sender->waiting - at) * sizeof ended);
+    if (sender->waiting == 0) sender->needs_fallback = false;
+    Py_DECREF(ended.waiter);
+    Py_DECREF(ended.row);
+    Py_DECREF(ended.options);
+}
+
+/* Return the index of the request with this call id, or `waiting` if there is none. An index is
+ * valid only until Python code runs. */
+static size_t index_of(const Sender *sender, uint64_t call) {
+    size_t at = 0;
+    while (at < sender->waiting && sender->requests[at].call != call) at++;
+    return at;
+}
+
+/* ---- sending */
+
+/* Get the last call id and the coordinator's time. False if the connection cannot send now. */
+static bool open_call(Sender *sender, unsigned long long *last, long long *clock_ms) {
+    PyObject *method = sender->waiting ? open_calls : open_now;
+    PyObject *result = PyObject_CallMethodNoArgs(sender->connection, method);
+    if (result == NULL || result == Py_None) {
+        Py_XDECREF(result);
+        return false;
+    }
+    bool is_open = PyArg_ParseTuple(result, "KL", last, clock_ms) && *clock_ms >= 0;
+    Py_DECREF(result);
+    return is_open;
+}
+
+/* Write one field of an operation as a column with one item; None becomes nil. */
+static void put_single(Buffer *out, PyObject *item) {
+    bool is_bytes = PyBytes_CheckExact(item);
+    put_array(out, 1);
+    put_bytes(out, is_bytes ? (const uint8_t *)PyBytes_AS_STRING(item) : NULL,
+              is_bytes ? (size_t)PyBytes_GET_SIZE(item) : 0);
+}
+
+/* Write the fields of a ClientExact that follow the key of a single get. */
+static void put_exact_get(Buffer *out) {
+    static const uint8_t fields[] = {0x91, 0,    0x91, 0xC0, 0x91, 0xC0, 0x91,
+                                     0,    0x91, 0xC4, 0,    0,    0xC2};
+    append_bytes(out, (Slice){fields, sizeof fields});
+}
+
+bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_t clock_ms) {
+    Buffer *out = &sender->out;
+    bool is_put = operation->kind == CLIENT_PUT, is_exact = operation->kind == CLIENT_EXACT;
+    operation->call = call;
+    clear_buffer(out);
+    size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, operation->kind);
+    put_uint(out, clock_ms + operation->timeout_ms);
+    for (Py_ssize_t i = 0; i < (is_put ? 4 : 1); i++)
+        put_single(out, PyTuple_GET_ITEM(operation->row, i));
+    if (is_put) {
+        put_array(out, 1);
+        put_uint(out, operation->ttl_ms);
+    }
+    if (is_exact) {
+        put_exact_get(out);
+    } else {
+        put_uint(out, operation->quorum);
+        put_bool(out, operation->is_strict);
+    }
+    return end_frame(out, start) || PyErr_NoMemory() != NULL;
+}
+
+/* A request that follows others waits for the end of the loop's iteration, to share a write. */
+static bool send_request(Sender *sender, uint64_t call) {
+    PyObject *method = sender->waiting > 1 ? send_soon : send_now;
+    PyObject *frame =
+        PyBytes_FromStringAndSize((const char *)sender->out.ptr, (Py_ssize_t)sender->out.size);
+    PyObject *last = PyLong_FromUnsignedLongLong(call), *sent = NULL;
+    if (frame != NULL && last != NULL)
+        sent = PyObject_CallMethodObjArgs(sender->connection, method, frame, last, NULL);
+    Py_XDECREF(frame);
+    Py_XDECREF(last);
+    Py_XDECREF(sent);
+    return sent != NULL;
+}
+
+/* Return whether `row` is a put (see rows.put_row) or a 1-tuple with the key of a get. */
+static bool is_row(PyObject *row) {
+    if (!PyTuple_CheckExact(row)) return false;
+    Py_ssize_t count = PyTuple_GET_SIZE(row);
+    if (count != 1 && count != 5) return false;
+    for (Py_ssize_t i = 0; i < (count == 1 ? 1 : 4); i++) {
+        PyObject *item = PyTuple_GET_ITEM(row, i);
+        if (!PyBytes_CheckExact(item) && (item != Py_None || i == 0 || i == 3)) return false;
+    }
+    return count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4));
+}
+
+int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
+                   Operation *operation) {
+    if (!is_row(row) || (is_exact && PyTuple_GET_SIZE(row) > 1)) return 0;
+    PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 2
+                            ? PyTuple_GET_ITEM(options, 1)
+                            : Py_None;
+    if (!PyTuple_Check(request) || PyTuple_GET_SIZE(request) < BASIC_OPTIONS) {
+        PyErr_SetString(PyExc_TypeError, "the options of an operation must be BatchOptions");
+        return -1;
+    }
+    for (Py_ssize_t i = BASIC_OPTIONS; i < PyTuple_GET_SIZE(request); i++)
+        if (PyObject_IsTrue(PyTuple_GET_ITEM(request, i))) return PyErr_Occurred() ? -1 : 0;
+    double timeout_s = PyFloat_AsDouble(PyTuple_GET_ITEM(options, 0));
+    if (!(timeout_s >= sender->min_timeout_s)) return PyErr_Occurred() ? -1 : 0;
+    bool is_default = !PyFloat_CheckExact(PyTuple_GET_ITEM(options, 0)) &&
+                      PyFloat_Check(PyTuple_GET_ITEM(options, 0)); /* a DefaultTimeout */
+    if (is_default || timeout_s == sender->default_s) timeout_s = sender->extended_s;
+    uint64_t kind = is_exact ? CLIENT_EXACT : PyTuple_GET_SIZE(row) > 1 ? CLIENT_PUT : CLIENT_GET;
+    *operation = (Operation){.row = row,
+                             .options = options,
+                             .kind = kind,
+                             .timeout_ms = (uint64_t)(timeout_s * 1000),
+                             .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
+    operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
+    if (PyTuple_GET_SIZE(row) > 1 && !PyErr_Occurred())
+        operation->ttl_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(row, 4));
+    return PyErr_Occurred() ? -1 : 1;
+}
+
+/* submit(row, options, is_exact=False): `options` is a BatchOptions (client/transport/batching.py).
+ */
+static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t count) {
+    Operation operation;
+    unsigned long long last;
+    long long clock_ms;
+    double now;
+    if (count != 2 && count != 3) {
+        PyErr_SetString(PyExc_TypeError, "submit() takes row, options and optionally is_exact");
+        return NULL;
+    }
+    size_t most = sender->is_pipelined && !sender->sock.is_active ? MAX_PIPELINED : 1;
+    if (!sender->is_open || sender->waiting >= most) Py_RETURN_NONE;
+    bool is_exact = count == 3 && args[2] == Py_True;
+    if (read_operation(sender, args[0], args[1], is_exact, &operation) != 1 ||
+        !open_call(sender, &last, &clock_ms) || !read_clock(sender->clock, &now))
+        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+    if (!encode_request(sender, &operation, last + 2, (uint64_t)clock_ms)) return NULL;
+    PyObject *future = PyObject_CallMethodNoArgs(sender->loop, create_future);
+    if (future == NULL) return NULL;
+    track_request(sender, &operation, future, now);
+    bool ok = send_request(sender, operation.call);
+    if (ok && !sender->is_used) {
+        sender->is_used = true;
+        PyObject *result = PyObject_CallNoArgs(sender->on_first);
+        ok = result != NULL;
+        Py_XDECREF(result);
+    }
+    if (!ok) {
+        clear_request(sender, index_of(sender, operation.call));
+        Py_CLEAR(future);
+    }
+    return future;
+}
+
+/* ---- receiving: the interface through which wire/connections.py offers incoming frames */
+
+static Slice read_single(Reader *reader) {
+    if (read_array(reader) != 1) reader->failed = true;
+    return read_bytes(reader);
+}
+
+static PyObject *bytes_or_none(Slice slice) {
+    if (slice.ptr == NULL) Py_RETURN_NONE;
+    return PyBytes_FromStringAndSize((const char *)slice.ptr, (Py_ssize_t)slice.size);
+}
+
+static uint64_t read_single_uint(Reader *reader) {
+    if (read_array(reader) != 1) reader->failed = true;
+    return read_uint(reader);
+}
+
+static PyObject *decode_exact_get(Reader *reader) {
+    unsigned long long end = read_single_uint(reader), version = read_single_uint(reader);
+    Slice value = read_single(reader);
+    unsigned long long left_ms = read_single_uint(reader);
+    read_uint(reader); /* the clock, which only writes need */
+    if (read_array(reader) != 0 || reader->failed || reader->ptr != reader->end) return NULL;
+    return Py_BuildValue("KKNK", end, version, bytes_or_none(value), left_ms);
+}
+
+static PyObject *decode_result(Reader reader, size_t fields, uint64_t request_kind) {
+    uint64_t kind = read_uint(&reader);
+    if (request_kind == CLIENT_EXACT)
+        return fields == 8 && kind == EXACT_DONE ? decode_exact_get(&reader) : NULL;
+    bool is_put = request_kind == CLIENT_PUT;
+    if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
+    Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
+    bool is_degraded = is_put ? false : read_bool(&reader);
+    if (read_array(&reader) != 0) return NULL; /* the operation has failed */
+    if (reader.failed || reader.ptr != reader.end || mac.ptr == NULL) return NULL;
+    if (is_put) return bytes_or_none(first);
+    return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(mac),
+                         is_degraded ? Py_True : Py_False);
+}
+
+PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
+    Reader reader = {payload.ptr, payload.ptr + payload.size, false};
+    size_t fields = read_array(&reader);
+    *at = index_of(sender, read_uint(&reader));
+    if (*at == sender->waiting || reader.failed) return NULL;
+    PyObject *result = decode_result(reader, fields, sender->requests[*at].kind);
+    if (result == NULL) sender->needs_fallback = true;
+    return result;
+}
+
+void record_latency(Sender *sender, size_t at, double now) {
+    double rtt_s = now - sender->requests[at].sent_at;
+    if (rtt_s > sender->max_rtt_s) sender->max_rtt_s = rtt_s;
+    if (sender->replies++ == 0 || rtt_s < sender->min_rtt_s) sender->min_rtt_s = rtt_s;
+}
+
+/* Record the latency and resolve the future, unless it is already done. On error, returns false
+ * with an exception set, and leaves the operation in flight for the slow path. */
+static bool resolve(Sender *sender, size_t at, PyObject *result) {
+    double now;
+    uint64_t call = sender->requests[at].call;
+    if (!read_clock(sender->clock, &now)) return false;
+    if ((at = index_of(sender, call)) == sender->waiting) return true;
+    record_latency(sender, at, now);
+    PyObject *future = Py_NewRef(sender->requests[at].waiter), *ret = NULL;
+    PyObject *is_done = PyObject_CallMethodNoArgs(future, done);
+    if (is_done != NULL)
+        ret = is_done == Py_True ? Py_NewRef(Py_None)
+                                 : PyObject_CallMethodOneArg(future, set_result, result);
+    if (ret != NULL) clear_request(sender, index_of(sender, call));
+    Py_XDECREF(is_done);
+    Py_XDECREF(ret);
+    Py_DECREF(future);
+    return ret != NULL;
+}
+
+/* Process one message. Returns 1 if it was an awaited reply, 0 if not, and -1 on error. */
+static int handle_reply(Sender *sender, const uint8_t *payload, size_t size) {
+    size_t at;
+    PyObject *result = decode_reply(sender, (Slice){payload, size}, &at);
+    if (result == NULL) return PyErr_Occurred() ? -1 : 0;
+    bool ok = resolve(sender, at, result);
+    if (!ok) sender->needs_fallback = true;
+    Py_DECREF(result);
+    return ok ? 1 : -1;
+}
+
+static PyObject *sender_begin(Sender *sender, PyObject *Py_UNUSED(size)) {
+    return PyBool_FromLong(sender->waiting > 0);
+}
+
+static PyObject *sender_take(Sender *sender, PyObject *payload) {
+    Py_buffer bytes;
+    if (PyObject_GetBuffer(payload, &bytes, PyBUF_SIMPLE)) return NULL;
+    int consumed = handle_reply(sender, bytes.buf, (size_t)bytes.len);
+    PyBuffer_Release(&bytes);
+    return consumed < 0 ? NULL : PyBool_FromLong(consumed);
+}
+
+static PyObject *sender_take_frames(Sender *sender, PyObject *chunk) {
+    Py_buffer bytes;
+    if (PyObject_GetBuffer(chunk, &bytes, PyBUF_SIMPLE)) return NULL;
+    const uint8_t *start = bytes.buf;
+    size_t taken = 0;
+    int consumed = 1;
+    while (consumed == 1) {
+        Slice payload = frame_payload(start + taken, (size_t)bytes.len - taken);
+        consumed = payload.ptr == NULL ? 0 : handle_reply(sender, payload.ptr, payload.size);
+        if (consumed == 1) taken += FRAME_HEAD + payload.size;
+    }
+    PyBuffer_Release(&bytes);
+    return consumed < 0 ? NULL : PyLong_FromSize_t(taken);
+}
+
+static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
+    if (sender->needs_fallback) return PyObject_CallNoArgs(sender->on_fallback);
+    Py_RETURN_NONE;
+}
+
+/* ---- handing over to the slow path */
+
+/* detach(): stop tracking the oldest operation, so that the slow path can take it over. Returns
+ * (message kind, row, options, waiter, call id, send time), or None if there is none. */
+static PyObject *sender_detach(Sender *sender, PyObject *Py_UNUSED(unused)) {
+    if (sender->waiting == 0) Py_RETURN_NONE;
+    const SentRequest *oldest = &sender->requests[0];
+    PyObject *request =
+        Py_BuildValue("iOOOKd", (int)oldest->kind, oldest->row, oldest->options, oldest->waiter,
+                      (unsigned long long)oldest->call, oldest->sent_at);
+    if (request != NULL) clear_request(sender, 0);
+    return request;
+}
+
+static PyObject *sender_latencies(Sender *sender, PyObject *Py_UNUSED(unused)) {
+    PyObject *latencies = Py_BuildValue("Kdd", (unsigned long long)sender->replies,
+                                        sender->min_rtt_s, sender->max_rtt_s);
+    sender->replies = 0;
+    sender->min_rtt_s = sender->max_rtt_s = 0;
+    return latencies;
+}
+
+static PyObject *sender_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
+    Sender *sender = (Sender *)PyType_GenericNew(type, args, kwargs);
+    if (sender != NULL) sender->wake[0] = sender->wake[1] = -1;
+    return (PyObject *)sender;
+}
+
+static int sender_init(Sender *sender, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
+    PyObject *connection, *loop, *clock, *on_first, *on_fallback;
+    if (!PyArg_ParseTuple(args, "OOOOO", &connection, &loop, &clock, &on_first, &on_fallback))
+        return -1;
+    Py_XSETREF(sender->connection, Py_NewRef(connection));
+    Py_XSETREF(sender->loop, Py_NewRef(loop));
+    Py_XSETREF(sender->clock, Py_NewRef(clock));
+    Py_XSETREF(sender->on_first, Py_NewRef(on_first));
+    Py_XSETREF(sender->on_fallback, Py_NewRef(on_fallback));
+    return 0;
+}
+
+static int sender_traverse(Sender *sender, visitproc visit, void *arg) {
+    Py_VISIT(sender->connection);
+    Py_VISIT(sender->local);
+    Py_VISIT(sender->loop);
+    Py_VISIT(sender->clock);
+    Py_VISIT(sender->on_first);
+    Py_VISIT(sender->on_fallback);
+    for (size_t at = 0; at < sender->waiting; at++) {
+        Py_VISIT(sender->requests[at].waiter);
+        Py_VISIT(sender->requests[at].row);
+        Py_VISIT(sender->requests[at].options);
+    }
+    return 0;
+}
+
+static int sender_clear(Sender *sender) {
+    while (sender->waiting) clear_request(sender, 0);
+    Py_CLEAR(sender->connection);
+    Py_CLEAR(sender->local);
+    Py_CLEAR(sender->loop);
+    Py_CLEAR(sender->clock);
+    Py_CLEAR(sender->on_first);
+    Py_CLEAR(sender->on_fallback);
+    sender->is_open = false;
+    return 0;
+}
+
+static void sender_dealloc(Sender *sender) {
+    PyObject_GC_UnTrack(sender);
+    sender_clear(sender);
+    PyMem_Free(sender->out.ptr);
+    PyMem_Free(sender->in.ptr);
+    free_socket(&sender->sock);
+    for (int i = 0; i < 2; i++)
+        if (sender->wake[i] >= 0) close(sender->wake[i]);
+    Py_TYPE(sender)->tp_free(sender);
+}
+
+static PyMethodDef sender_methods[] = {
+    {"submit", (PyCFunction)(void (*)(void))sender_submit, METH_FASTCALL,
+     "Send an operation and return its future, or None if it needs the slow path."},
+    {"call", (PyCFunction)(void (*)(void))sender_call, METH_FASTCALL,
+     "Send an operation on the borrowed connection, and wait for its result in this thread."},
+    {"borrow", (PyCFunction)sender_borrow, METH_VARARGS, "Let other threads use the connection."},
+    {"give_back", (PyCFunction)sender_give_back, METH_NOARGS,
+     "Return the socket. Return (number of reads, unprocessed input, whether the socket is "
+     "closed)."},
+    {"begin", (PyCFunction)sender_begin, METH_O, "Return whether a reply is awaited."},
+    {"take", (PyCFunction)sender_take, METH_O,
+     "Consume a payload if it is an awaited reply, and return whether it was."},
+    {"take_frames", (PyCFunction)sender_take_frames, METH_O,
+     "Consume frames for as long as they are awaited replies. Return the bytes consumed."},
+    {"end", (PyCFunction)sender_end, METH_O, "Call `on_fallback` after an unusual reply."},
+    {"detach", (PyCFunction)sender_detach, METH_NOARGS,
+     "Return and forget the oldest operation in flight."},
+    {"latencies", (PyCFunction)sender_latencies, METH_NOARGS,
+     "Return (reply count, shortest latency, longest latency) since the last call, in seconds."},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef sender_members[] = {
+    {"connection", T_OBJECT, offsetof(Sender, connection), READONLY, "The connection it uses."},
+    {"has_socket", T_BOOL, offsetof(Sender, sock.is_active), READONLY,
+     "True between `borrow` and `give_back`."},
+    {"has_caller", T_BOOL, offsetof(Sender, has_caller), READONLY,
+     "True while a thread is inside `call`."},
+    {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
+     "When two threads last wanted the connection at the same time."},
+    {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
+    {"is_pipelined", T_BOOL, offsetof(Sender, is_pipelined), 0,
+     "True if it accepts operations while others are in flight."},
+    {"in_order", T_BOOL, offsetof(Sender, in_order), READONLY,
+     "Always False: replies may be processed in any order."},
+    {"is_used", T_BOOL, offsetof(Sender, is_used), 0, "True once `on_first` was called."},
+    {"waiting", T_PYSSIZET, offsetof(Sender, waiting), READONLY,
+     "The number of operations in flight."},
+    {"sent_at", T_DOUBLE, offsetof(Sender, requests[0].sent_at), READONLY,
+     "When the oldest of them was sent."},
+    {"default_s", T_DOUBLE, offsetof(Sender, default_s), 0, "The client's default time-out."},
+    {"extended_s", T_DOUBLE, offsetof(Sender, extended_s), 0,
+     "The time-out that is sent for operations with the default time-out."},
+    {"min_timeout_s", T_DOUBLE, offsetof(Sender, min_timeout_s), 0,
+     "Operations with a time-out below this take the slow path."},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PyTypeObject SenderType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "dynamo_ray.native._compiled.Sender",
+    .tp_doc = "Sends simple operations on single keys to a coordinator.",
+    .tp_basicsize = sizeof(Sender),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = sender_new,
+    .tp_init = (initproc)sender_init,
+    .tp_dealloc = (destructor)sender_dealloc,
+    .tp_traverse = (traverseproc)sender_traverse,
+    .tp_clear = (inquiry)sender_clear,
+    .tp_methods = sender_methods,
+    .tp_members = sender_members,
+};
+
+int add_sender(PyObject *module) {
+    struct {
+        PyObject **name;
+        const char *text;
+    } names[] = {{&open_now, "open_now"},
+                 {&send_now, "send_now"},
+                 {&open_calls, "open_calls"},
+                 {&send_soon, "send_soon"},
+                 {&create_future, "create_future"},
+                 {&set_result, "set_result"},
+                 {&done, "done"}};
+    for (size_t i = 0; i < sizeof names / sizeof *names; i++)
+        if ((*names[i].name = PyUnicode_InternFromString(names[i].text)) == NULL) return -1;
+    if (PyType_Ready(&SenderType)) return -1;
+    if (PyModule_AddIntConstant(module, "MAX_PIPELINED", MAX_PIPELINED)) return -1;
+    return PyModule_AddObjectRef(module, "Sender", (PyObject *)&SenderType);
+}

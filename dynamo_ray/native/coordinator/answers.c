@@ -1,0 +1,139 @@
+/* Builds the answers of a coordinator's fast path: contexts for puts, signed states for gets. */
+#include "coordinator/coordinator.h"
+
+static const uint8_t *mac_of(const Coordinator *coord, size_t row) {
+    return coord->macs.ptr + row * TOKEN_HEAD_SIZE;
+}
+
+/* Return the whole context (MAC and clock) as bytes if `is_whole`, otherwise only the MAC. */
+static PyObject *token_object(const uint8_t *mac, const Slice *state, bool is_whole) {
+    if (!is_whole) return to_bytes((Slice){mac, TOKEN_HEAD_SIZE});
+    PyObject *out = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)token_size(*state));
+    if (out != NULL) write_token((uint8_t *)PyBytes_AS_STRING(out), mac, *state);
+    return out;
+}
+
+/* Return the columns of a PutDone (contexts) or a GetDone (states and MACs). */
+static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
+    if (req->kind == CLIENT_EXACT) return exact_answer_columns(req);
+    PyObject *states = PyList_New(is_put(req) ? 0 : (Py_ssize_t)req->count);
+    PyObject *macs = PyList_New((Py_ssize_t)req->count), *columns = NULL;
+    bool ok = states != NULL && macs != NULL && sign_rows(coord, req);
+    for (size_t i = 0; ok && i < req->count; i++) {
+        const Slice *state = &req->rows[i].value;
+        PyObject *mac = token_object(mac_of(coord, i), state, is_put(req));
+        ok = mac != NULL;
+        if (ok) PyList_SET_ITEM(macs, (Py_ssize_t)i, mac);
+        if (!ok || is_put(req)) continue;
+        PyObject *value = state->ptr == NULL ? Py_NewRef(Py_None)
+                                             : PyBytes_FromStringAndSize((const char *)state->ptr,
+                                                                         (Py_ssize_t)state->size);
+        ok = value != NULL;
+        if (ok) PyList_SET_ITEM(states, (Py_ssize_t)i, value);
+    }
+    if (ok) columns = is_put(req) ? PyTuple_Pack(1, macs) : PyTuple_Pack(2, states, macs);
+    Py_XDECREF(states);
+    Py_XDECREF(macs);
+    return columns;
+}
+
+bool encode_answer(Coordinator *coord, const Pending *req) {
+    Buffer *out = &coord->body;
+    clear_buffer(out);
+    if (req->kind == CLIENT_EXACT) return encode_exact_answer(out, req);
+    if (!sign_rows(coord, req)) return false;
+    size_t start =
+        begin_frame(out, is_put(req) ? 4 : 6, req->call, is_put(req) ? PUT_DONE : GET_DONE);
+    if (!is_put(req)) {
+        put_array(out, req->count);
+        for (size_t i = 0; i < req->count; i++)
+            put_bytes(out, req->rows[i].value.ptr, req->rows[i].value.size);
+    }
+    put_array(out, req->count);
+    for (size_t i = 0; i < req->count; i++) {
+        if (!is_put(req)) {
+            put_bytes(out, mac_of(coord, i), TOKEN_HEAD_SIZE);
+            continue;
+        }
+        size_t size = token_size(req->rows[i].value);
+        put_bytes_head(out, size);
+        uint8_t *pos = reserve(out, size);
+        if (pos == NULL) break;
+        write_token(pos, mac_of(coord, i), req->rows[i].value);
+        out->size += size;
+    }
+    if (!is_put(req)) put_bool(out, false); /* no stand-in was involved */
+    put_array(out, 0);                      /* no failures */
+    return end_frame(out, start) || PyErr_NoMemory() != NULL;
+}
+
+/* Return the frame of the answer, for a request that came in a frame. */
+static PyObject *answer_frame(Coordinator *coord, const Pending *req) {
+    if (!encode_answer(coord, req)) return NULL;
+    return PyBytes_FromStringAndSize((const char *)coord->body.ptr, (Py_ssize_t)coord->body.size);
+}
+
+size_t found_bytes(const Pending *req) {
+    size_t found = 0;
+    for (size_t i = 0; !is_put(req) && i < req->count; i++) found += req->rows[i].value.size;
+    return found;
+}
+
+/* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
+static PyObject *build_answer(Coordinator *coord, const Pending *req) {
+    PyObject *body = req->call ? answer_frame(coord, req) : answer_columns(coord, req);
+    return body == NULL ? NULL
+                        : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found_bytes(req),
+                                        (Py_ssize_t)req->count, body);
+}
+
+/* Count an answered request. Its latency is measured when the answer is sent. */
+static void count_answer(Coordinator *coord, const Pending *req) {
+    OpStats *stats = &coord->stats[kind_index(req)];
+    uint8_t *pos = reserve(&stats->starts, sizeof req->start_time);
+    stats->keys += req->count;
+    coord->deletes += req->deletes;
+    if (pos == NULL) { /* out of memory: record the latency now, which is close enough */
+        stats->starts.failed = false;
+        hist_record(&stats->latency, coord->now - req->start_time, 1);
+        return;
+    }
+    memcpy(pos, &req->start_time, sizeof req->start_time);
+    stats->starts.size += sizeof req->start_time;
+}
+
+static void flush_latencies(OpStats *stats, double now) {
+    for (size_t pos = 0; pos < stats->starts.size; pos += sizeof(double)) {
+        double start_time;
+        memcpy(&start_time, stats->starts.ptr + pos, sizeof start_time);
+        hist_record(&stats->latency, now - start_time, 1);
+    }
+    stats->starts.size = 0;
+}
+
+void record_latencies(Coordinator *coord, double now) {
+    for (int i = 0; i < REQUEST_KINDS; i++) flush_latencies(&coord->stats[i], now);
+}
+
+/* Send the answer, or keep it for `end`. Returns false if the slow path must answer. */
+static bool deliver(Coordinator *coord, Pending *req) {
+    int rc = req->handle == NULL ? answer_inline(coord, req) : 0;
+    if (rc != 0 || is_for_callers(coord)) return rc == 1;
+    PyObject *result = report_request(coord, req) ? build_answer(coord, req) : NULL;
+    bool ok = result != NULL && PyList_Append(coord->answers, result) == 0;
+    Py_XDECREF(result);
+    return ok;
+}
+
+bool answer(Coordinator *coord, Pending *req) {
+    if (--req->open) return true;
+    if ((req->kind == CLIENT_GET && hide_expired(coord, req) != 1) || !deliver(coord, req)) {
+        req->open++;
+        return false;
+    }
+    req->is_answered = true;
+    req->answered_at = coord->now;
+    coord->unanswered--;
+    count_answer(coord, req);
+    return true;
+}

@@ -1,0 +1,289 @@
+/* A coordinator's fast path: handles simple requests, from the client's request to the answer.
+ *
+ * The `submit` methods send Mint or Fetch messages to the owners. The `take` methods process
+ * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
+ *
+ * This replaces core/coordination/coordinator.py while the nodes of a route reply as
+ * expected. Otherwise the request is handed over to the slow path: `end` reports the messages sent
+ * and received so far, and the state machines continue from there.
+ *
+ * This file defines the Python type. The others in this folder have the steps of a request. */
+#include "coordinator/coordinator.h"
+
+#include <structmember.h>
+
+#include "functions.h"
+
+/* ---- the interface for Python */
+
+static PyObject *coord_begin(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
+    double now = count == 2 ? PyFloat_AsDouble(args[0]) : -1;
+    unsigned long long wall_ms = count == 2 ? PyLong_AsUnsignedLongLong(args[1]) : 0;
+    if (PyErr_Occurred()) return NULL;
+    if (count != 2 || !(now > 0)) {
+        PyErr_SetString(PyExc_ValueError, "begin() takes 2 arguments: now (> 0) and wall_ms");
+        return NULL;
+    }
+    coord->now = now;
+    coord->wall_ms = wall_ms;
+    Py_RETURN_NONE;
+}
+
+/* end(): flush the messages to nodes, and return (answers, requests for the slow path), or None if
+ * both are empty. Each request is (handle, is answered, messages sent, payload or None). */
+static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    if (!flush_peers(coord)) return NULL;
+    if (coord->handover.first == NULL && PyList_GET_SIZE(coord->answers) == 0) Py_RETURN_NONE;
+    double now;
+    if (coord->clock == NULL || !read_clock(coord->clock, &now)) now = coord->now;
+    PyErr_Clear();
+    record_latencies(coord, now);
+    PyObject *fresh = PyList_New(0), *handover = PyList_New(0);
+    bool ok = fresh != NULL && handover != NULL;
+    for (Pending *req = coord->handover.first; ok && req != NULL; req = req->next) {
+        if (!(ok = report_request(coord, req))) break;
+        PyObject *item =
+            Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
+                          messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size);
+        ok = item != NULL && PyList_Append(handover, item) == 0;
+        Py_XDECREF(item);
+    }
+    PyObject *result = ok ? PyTuple_Pack(2, coord->answers, handover) : NULL;
+    Py_XDECREF(handover);
+    if (result == NULL) { /* nothing is lost: the next `end` returns these results */
+        Py_XDECREF(fresh);
+        return NULL;
+    }
+    while (coord->handover.first != NULL) {
+        Pending *req = coord->handover.first;
+        list_remove(&coord->handover, req);
+        free_pending(coord, req);
+    }
+    Py_SETREF(coord->answers, fresh);
+    return result;
+}
+
+/* ---- hooks that wire/connections.py calls around each chunk of bytes received from a node */
+
+/* set_callbacks(monotonic, wall_ms, callback): `end_chunk` passes its result to `callback`. */
+static PyObject *coord_set_callbacks(Coordinator *coord, PyObject *args) {
+    PyObject *clock, *wall, *callback;
+    if (!PyArg_ParseTuple(args, "OOO", &clock, &wall, &callback)) return NULL;
+    Py_XSETREF(coord->clock, Py_NewRef(clock));
+    Py_XSETREF(coord->wall, Py_NewRef(wall));
+    Py_XSETREF(coord->callback, Py_NewRef(callback));
+    Py_RETURN_NONE;
+}
+
+static PyObject *coord_begin_chunk(Coordinator *coord, PyObject *Py_UNUSED(size)) {
+    if (coord->in_flight == 0) Py_RETURN_FALSE;
+    PyObject *now = PyObject_CallNoArgs(coord->clock);
+    PyObject *wall = now == NULL ? NULL : PyObject_CallNoArgs(coord->wall);
+    PyObject *const args[2] = {now, wall};
+    PyObject *result = wall == NULL ? NULL : coord_begin(coord, args, 2);
+    Py_XDECREF(now);
+    Py_XDECREF(wall);
+    Py_XDECREF(result);
+    return result == NULL ? NULL : Py_NewRef(Py_True);
+}
+
+static PyObject *coord_end_chunk(Coordinator *coord, PyObject *Py_UNUSED(connection)) {
+    PyObject *ended = coord_end(coord, NULL);
+    if (ended == NULL || ended == Py_None) return ended;
+    PyObject *result = PyObject_CallOneArg(coord->callback, ended);
+    Py_DECREF(ended);
+    return result;
+}
+
+static PyObject *coord_mint_latencies(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    PyObject *latencies = PyList_New(0);
+    for (size_t i = 0; latencies != NULL && i < coord->peer_count; i++) {
+        Peer *peer = &coord->peers[i];
+        if (peer->mints == 0) continue;
+        uint32_t count = peer->mints < MAX_SAMPLES ? peer->mints : MAX_SAMPLES;
+        PyObject *samples = PyList_New(count), *entry = NULL;
+        for (uint32_t p = 0; samples != NULL && p < count; p++) {
+            PyObject *seconds = PyFloat_FromDouble(peer->rtt_s[p]);
+            if (seconds == NULL) Py_CLEAR(samples);
+            else PyList_SET_ITEM(samples, p, seconds);
+        }
+        if (samples != NULL) entry = Py_BuildValue("nIN", (Py_ssize_t)i, peer->mints, samples);
+        if (entry == NULL || PyList_Append(latencies, entry)) Py_CLEAR(latencies);
+        Py_XDECREF(entry);
+        peer->mints = 0;
+    }
+    return latencies;
+}
+
+static PyObject *stats_tuple(const OpStats *stats) {
+    return Py_BuildValue("KN", (unsigned long long)stats->keys, hist_to_tuple(&stats->latency));
+}
+
+static PyObject *coord_stats(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    return Py_BuildValue("NNN", stats_tuple(&coord->stats[0]), stats_tuple(&coord->stats[1]),
+                         stats_tuple(&coord->stats[2]));
+}
+
+static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
+    const char *key, *head;
+    Py_ssize_t key_size, head_size;
+    unsigned long long key_bytes, value_bytes, batch_keys, batch_bytes;
+    if (!PyArg_ParseTuple(args, "y#y#KKKKdII", &key, &key_size, &head, &head_size, &key_bytes,
+                          &value_bytes, &batch_keys, &batch_bytes, &coord->linger_s,
+                          &coord->default_r, &coord->default_w))
+        return -1;
+    if (coord->answers != NULL || key_size < 1 || key_size > 64 ||
+        head_size != sizeof coord->token_prefix) {
+        PyErr_SetString(
+            PyExc_ValueError,
+            "Coordinator needs a MAC key of 1 to 64 bytes and a 2-byte MAC header, and can be "
+            "initialized only once");
+        return -1;
+    }
+    mac_init(&coord->mac_key, (const uint8_t *)key, (size_t)key_size);
+    memcpy(coord->token_prefix, head, sizeof coord->token_prefix);
+    coord->limits = (Limits){key_bytes, value_bytes, batch_keys, batch_bytes};
+    coord->answers = PyList_New(0);
+    return coord->answers == NULL ? -1 : 0;
+}
+
+/* Requests in flight refer to their callers, which may refer to this object. */
+static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
+    const List *lists[] = {&coord->open, &coord->handover};
+    for (size_t i = 0; i < coord->peer_count; i++) {
+        Py_VISIT(coord->peers[i].connection);
+        Py_VISIT(coord->peers[i].conn);
+    }
+    for (int i = 0; i < 2; i++)
+        for (Pending *req = lists[i]->first; req != NULL; req = req->next) {
+            Py_VISIT(req->handle);
+            Py_VISIT(req->client);
+        }
+    const Backlog *backlogs[] = {&coord->backlog, &coord->for_python};
+    for (int i = 0; i < 2; i++)
+        for (Waiting *one = backlogs[i]->first; one != NULL; one = one->next) Py_VISIT(one->client);
+    Py_VISIT(coord->serving.handler);
+    Py_VISIT(coord->answers);
+    Py_VISIT(coord->clock);
+    Py_VISIT(coord->wall);
+    Py_VISIT(coord->callback);
+    return 0;
+}
+
+static int coord_clear(Coordinator *coord) {
+    free_list(coord, &coord->open);
+    free_list(coord, &coord->handover);
+    while (coord->backlog.count) free_waiting(backlog_pop(&coord->backlog));
+    while (coord->for_python.count) free_waiting(backlog_pop(&coord->for_python));
+    for (size_t i = 0; i < coord->peer_count; i++) {
+        Py_CLEAR(coord->peers[i].connection);
+        Py_CLEAR(coord->peers[i].conn);
+    }
+    Py_CLEAR(coord->serving.handler);
+    Py_CLEAR(coord->answers);
+    Py_CLEAR(coord->clock);
+    Py_CLEAR(coord->wall);
+    Py_CLEAR(coord->callback);
+    return 0;
+}
+
+static void coord_dealloc(Coordinator *coord) {
+    PyObject_GC_UnTrack(coord);
+    coord_clear(coord);
+    for (size_t i = 0; i < coord->peer_count; i++) {
+        PyMem_Free(coord->peers[i].out.ptr);
+        PyMem_Free(coord->peers[i].calls.ptr);
+    }
+    free_routes(coord);
+    PyMem_Free(coord->peers);
+    PyMem_Free(coord->parsed.rows);
+    for (int i = 0; i < REQUEST_KINDS; i++) PyMem_Free(coord->stats[i].starts.ptr);
+    free_merge(&coord->merge);
+    PyMem_Free(coord->delayed.ptr);
+    PyMem_Free(coord->missed_ms.ptr);
+    PyMem_Free(coord->body.ptr);
+    PyMem_Free(coord->macs.ptr);
+    Py_TYPE(coord)->tp_free(coord);
+}
+
+static PyMethodDef coord_methods[] = {
+    {"set_routes", (PyCFunction)coord_set_routes, METH_VARARGS, "Set the route of each partition."},
+    {"connect", (PyCFunction)coord_connect, METH_VARARGS, "Set a node's connection and time-outs."},
+    {"begin", (PyCFunction)(void (*)(void))coord_begin, METH_FASTCALL,
+     "Set the current time, which is used until the next call."},
+    {"submit", (PyCFunction)coord_submit, METH_VARARGS,
+     "Start a request and return its admission cost, or 0 if it needs the slow path."},
+    {"submit_frames", (PyCFunction)(void (*)(void))coord_submit_frames, METH_FASTCALL,
+     "Start the leading simple requests in a client's bytes. Return the bytes consumed."},
+    {"submit_payload", (PyCFunction)(void (*)(void))coord_submit_payload, METH_FASTCALL,
+     "Start a client's request. Return False if it needs the slow path or was not admitted."},
+    {"take", (PyCFunction)(void (*)(void))coord_take, METH_FASTCALL,
+     "Process a node's reply. Return False if the slow path must handle it."},
+    {"take_frames", (PyCFunction)(void (*)(void))coord_take_frames, METH_FASTCALL,
+     "Process a node's reply frames until one needs the slow path. Return the bytes consumed."},
+    {"set_callbacks", (PyCFunction)coord_set_callbacks, METH_VARARGS,
+     "Set the time sources and result callback."},
+    {"begin_chunk", (PyCFunction)coord_begin_chunk, METH_O,
+     "Prepare for bytes received from a node. Return False if no reply is awaited."},
+    {"end_chunk", (PyCFunction)coord_end_chunk, METH_O,
+     "Call `end` and pass its result to the callback set by `set_callbacks`."},
+    {"hand_over", (PyCFunction)coord_hand_over, METH_NOARGS,
+     "Hand all requests over to the slow path."},
+    {"hand_over_late", (PyCFunction)coord_hand_over_late, METH_VARARGS,
+     "Hand requests that need a retry or time-out before the next tick over to the slow path."},
+    {"hand_over_late_mints", (PyCFunction)coord_hand_over_late_mints, METH_VARARGS,
+     "Hand puts whose mint will be overdue by the given time over to the slow path."},
+    {"take_waiting", (PyCFunction)coord_take_waiting, METH_O,
+     "Return (connection, payload) of a request from the backlog that needs Python, or that "
+     "arrived before the given time. Return None if there is none."},
+    {"end", (PyCFunction)coord_end, METH_NOARGS,
+     "Send the buffered messages. Return (answers, requests for the slow path), or None."},
+    {"mint_latencies", (PyCFunction)coord_mint_latencies, METH_NOARGS,
+     "Return (connection index, mint count, sample latencies) per node since the last call."},
+    {"stale_reads", (PyCFunction)coord_stale_reads, METH_NOARGS,
+     "Return what gets have found since the last call: (key, size) of each key whose repair is "
+     "delayed, and the age in ms of each write that an answer missed."},
+    {"stats", (PyCFunction)coord_stats, METH_NOARGS,
+     "Return the metrics (gets, puts, exact gets), each as (keys answered, latency histogram)."},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef coord_members[] = {
+    {"in_flight", T_PYSSIZET, offsetof(Coordinator, in_flight), READONLY,
+     "The number of requests that still await a node's reply."},
+    {"unanswered", T_PYSSIZET, offsetof(Coordinator, unanswered), READONLY,
+     "The number of requests whose client has no answer yet."},
+    {"waiting", T_PYSSIZET, offsetof(Coordinator, backlog.count), READONLY,
+     "The number of requests in the backlog."},
+    {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Coordinator, min_timeout_to_wait_s), 0,
+     "The shortest time-out with which a quorum read waits for more than a majority of replies."},
+    {"deletes", T_ULONGLONG, offsetof(Coordinator, deletes), READONLY,
+     "The number of deletes among the keys that `stats` counts as puts."},
+    {"recent_ms", T_LONGLONG, offsetof(Coordinator, recent_ms), 0,
+     "The age below which the read repair of a version is delayed."},
+    {"allows_absolute_ttl", T_BOOL, offsetof(Coordinator, allows_absolute_ttl), 0,
+     "Whether all members understand a put with an absolute expiry time."},
+    {"exact_quorum", T_UINT, offsetof(Coordinator, exact_quorum), 0,
+     "The quorum for gets of exact keys, or 0 if they need the slow path."},
+    {NULL, 0, 0, 0, NULL},
+};
+
+PyTypeObject CoordinatorType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "dynamo_ray.native._compiled.Coordinator",
+    .tp_doc = "A coordinator's fast path for simple puts and gets.",
+    .tp_basicsize = sizeof(Coordinator),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)coord_init,
+    .tp_dealloc = (destructor)coord_dealloc,
+    .tp_traverse = (traverseproc)coord_traverse,
+    .tp_clear = (inquiry)coord_clear,
+    .tp_methods = coord_methods,
+    .tp_members = coord_members,
+};
+
+int add_coordinator(PyObject *module) {
+    if (!init_peer_names() || !init_request_names()) return -1;
+    return PyModule_AddType(module, &CoordinatorType);
+}

@@ -1,0 +1,370 @@
+/* The state of a coordinator's fast path, which the files in this folder share. */
+#pragma once
+
+#include "coordinator/calls.h"
+#include "coordinator/parser.h"
+#include "frames.h"
+#include "loop/inline_server.h"
+#include "versions/merges.h"
+#include "timing.h"
+
+enum {
+    MAX_COPIES = 8,
+    MAX_SAMPLES = 64,
+    MAX_MINT_KEYS = 64,
+    KEY_COST = 1024,
+    TOKEN_HEAD_SIZE = 18
+};
+
+/* The route of a key: its healthy owners in order, and then the stand-ins for the other owners.
+ * Keys with the same owners share a route. */
+typedef struct {
+    uint8_t epoch[EPOCH_SIZE];
+    uint32_t owners, copies;    /* the number of healthy owners; the same with the stand-ins */
+    uint32_t nodes[MAX_COPIES]; /* indexes into Coordinator.peers; the first one mints */
+    uint8_t hint_for[MAX_COPIES][NODE_ID_SIZE]; /* for a stand-in, the owner that it replaces */
+} Route;
+
+/* The connection to one node. Messages are buffered, and sent together by `end`. */
+typedef struct {
+    PyObject *connection;   /* NULL while disconnected */
+    InlineConnection *conn; /* NULL if inline serving cannot use the connection */
+    Buffer out;
+    CallTable calls;
+    uint64_t last;    /* id of the last call; valid while `is_open` */
+    int64_t clock_ms; /* the node's current time */
+    /* The node must start a mint within `start_s` seconds, and the reply counts as late after
+     * `late_s` seconds. core/coordination/speculation.py computes both. */
+    double start_s, late_s;
+    bool is_open;
+    bool is_slow;   /* the slow path must choose another node to mint */
+    uint32_t mints; /* mints since the last report; `rtt_s` has the first latencies */
+    float rtt_s[MAX_SAMPLES];
+} Peer;
+
+typedef struct Pending Pending;
+
+/* The merge of all replies so far for one key of a get. */
+typedef struct {
+    Slice state;
+    bool has_stale_copy; /* some reply differs from `state` */
+} MergedKey;
+
+/* Memory that is freed with its request. */
+typedef struct Allocation {
+    struct Allocation *next;
+    uint64_t content[];
+} Allocation;
+
+/* The keys of a request that share a route. */
+struct Group {
+    Pending *req;
+    const Route *route;
+    const uint32_t *rows;
+    size_t count;
+    PyObject *reply;   /* the first reply's payload; the rows' states point into it */
+    size_t body_at;    /* the offset in `reply` of a Fetched's states */
+    MergedKey *merged; /* one for each key, or NULL while all replies to a get are equal */
+    uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
+    bool has_quorum;
+    double replied_at; /* the time of the last reply */
+    struct {
+        uint64_t call;
+        double replied_at;  /* 0 until the reply arrives */
+        PyObject *reply;    /* the payload of a read's reply that may differ from the first one */
+    } messages[MAX_COPIES]; /* by the node's index in the route */
+};
+
+struct Pending {
+    Pending *prev, *next;
+    PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
+    InlineConnection
+        *client; /* set if the inline server began the request; `handle` may then be NULL */
+    uint64_t weight, wall_ms; /* the weight is 0 for a small request that the inline server began */
+    uint64_t call;            /* the client's call id, or 0 if the request was not a frame */
+    Slice payload;            /* the request's encoded payload, if it came as a frame */
+    double start_time, deadline, answered_at;
+    uint64_t kind; /* of the client's message */
+    bool is_strict, is_answered, handed_over;
+    bool has_stale_copies; /* the owners' replies to a get differ */
+    Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
+    Allocation *allocations;
+    uint32_t quorum;
+    size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
+    size_t count, group_count, deletes;
+    Row *rows; /* each row's `value` is replaced by the state that an owner returns */
+    uint32_t *order;
+    Group groups[];
+};
+
+typedef struct {
+    Pending *first, *last;
+} List;
+
+/* A request that has not been started. */
+typedef struct Waiting {
+    struct Waiting *next;
+    InlineConnection *client;
+    int64_t keys;
+    double since;
+    size_t size;
+    uint8_t payload[];
+} Waiting;
+
+typedef struct {
+    Waiting *first, *last;
+    Py_ssize_t count;
+    int64_t keys;
+} Backlog;
+
+/* The kinds of requests that are counted separately: gets, puts and gets of exact keys. */
+enum { REQUEST_KINDS = 3 };
+
+static inline int kind_index(const Pending *req) {
+    return req->kind == CLIENT_GET ? 0 : req->kind == CLIENT_PUT ? 1 : 2;
+}
+
+static inline bool is_put(const Pending *req) { return req->kind == CLIENT_PUT; }
+
+static inline Row *row_at(const Group *group, size_t index) {
+    return &group->req->rows[group->rows[index]];
+}
+
+/* Metrics for one request kind. `starts` holds the start times of answered requests until `end`
+ * records their latencies in `latency`. */
+typedef struct {
+    uint64_t keys;
+    Histogram latency;
+    Buffer starts;
+} OpStats;
+
+/* The requests of one kind that the inline server has begun and answered. */
+typedef struct {
+    uint64_t requests, keys;
+    double quickest_s, total_s;
+} Totals;
+
+typedef struct {
+    InlineServer *server; /* NULL outside inline serving */
+    PyObject *handler;    /* the Python object that lent the coordinator */
+    double max_timeout_s;
+    /* The requests of which the state machine must learn when inline serving ends. */
+    bool must_report_all, must_report_weighted;
+    bool has_skipped; /* some connection has frames for Python */
+    Totals totals[REQUEST_KINDS];
+    InlineConnection *answered; /* the list of clients with buffered answers; all are borrowed */
+} CoordinatorServing;
+
+typedef struct {
+    PyObject_HEAD
+    Peer *peers;
+    size_t peer_count;
+    Route *routes;
+    size_t route_count;
+    uint32_t *route_of, partitions;     /* `route_of` maps a partition to its route */
+    uint32_t *route_keys, *used_routes; /* current request: row count per route; routes in use */
+    MacKey mac_key;
+    uint8_t token_prefix[2];
+    Limits limits;
+    uint32_t default_r, default_w; /* default quorum sizes */
+    uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
+    double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
+    long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
+    char allows_absolute_ttl;      /* all members understand an absolute expiry time */
+    double linger_s, now;
+    uint64_t wall_ms;
+    List open, handover;
+    size_t in_flight, unanswered;
+    OpStats stats[REQUEST_KINDS];
+    unsigned long long deletes; /* those of the keys counted as puts that were deletes */
+    Buffer delayed, missed_ms; /* for `stale_reads`: keys that need repair; ages of missed writes */
+    PyObject *answers;
+    PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
+    ClientRequest parsed;
+    Merge merge;
+    Buffer body, macs;
+    CoordinatorServing serving;
+    int64_t unreported, unreported_weight, small_keys; /* of unanswered requests without a handle */
+    Backlog backlog, for_python; /* the second has those that the inline server could not start */
+} Coordinator;
+
+extern PyTypeObject CoordinatorType;
+
+/* Return whether the caller may be a caller thread (loop/caller_thread.h), which must not call
+ * Python. */
+static inline bool is_for_callers(const Coordinator *coord) {
+    return coord->serving.server != NULL && coord->serving.server->has_callers;
+}
+
+/* ---- peers.c */
+
+/* Prepare a connection for sending. Returns false if it is busy or closed, or on error. */
+bool open_peer(Coordinator *coord, Peer *peer);
+
+/* Flush the buffered messages to all nodes. If a send fails, abort that connection, because its
+ * call ids must not be reused. The state machines then learn that the calls were not sent. */
+bool flush_peers(Coordinator *coord);
+
+/* Forget all routes. */
+void free_routes(Coordinator *coord);
+
+/* Methods of the Python type. */
+PyObject *coord_connect(Coordinator *coord, PyObject *args);
+PyObject *coord_set_routes(Coordinator *coord, PyObject *args);
+
+/* Intern the Python names that this file uses. Returns false on error. */
+bool init_peer_names(void);
+
+/* ---- requests.c */
+
+/* Intern the Python names that this file uses. Returns false on error. */
+bool init_request_names(void);
+
+/* Return a request's weight for admission control: KEY_COST per key plus the size of the values. */
+uint64_t weight_of(const ClientRequest *request);
+
+/* Build the request that was just parsed. Returns NULL if it needs the slow path, or on error. */
+Pending *prepare(Coordinator *coord);
+
+/* Make a request own a copy of the payload that its rows point into. Returns false on error. */
+bool copy_payload(Pending *req, Slice payload);
+
+/* Methods of the Python type. */
+PyObject *coord_submit(Coordinator *coord, PyObject *args);
+PyObject *coord_submit_frames(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
+PyObject *coord_submit_payload(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
+
+/* ---- contexts.c */
+
+/* Rule minimal-contexts: return whether every context of a put is absent, CONCURRENT, or signed
+ * for its key with the current secret. Only the slow path knows older secrets, and refuses a key.
+ */
+bool has_valid_contexts(const Coordinator *coord, const ClientRequest *request);
+
+/* Return the clock in a valid token. An absent token has an absent clock. */
+Slice clock_in(Slice token);
+
+/* Compute the MAC of each row's key and state into `coord->seals`. Returns false on error. */
+bool sign_rows(Coordinator *coord, const Pending *req);
+
+/* Return the size of the token for a state's clock, and write that token. */
+size_t token_size(Slice state);
+void write_token(uint8_t *token, const uint8_t *mac, Slice state);
+
+/* ---- messages.c */
+
+/* Buffer the merges of a minted group. Returns false if out of memory. */
+bool send_merges(Coordinator *coord, Group *group);
+
+/* Return the kind of the message with which a get asks the owners. */
+int fetch_kind(const Pending *req);
+
+/* Buffer a request's first messages. Returns false if out of memory. */
+bool send_all(Coordinator *coord, Pending *req);
+
+/* ---- replies.c */
+
+/* Process a node's reply. Returns 1 if done, 0 if the slow path is needed, and -1 on error. */
+int handle_reply(Coordinator *coord, Peer *peer, const uint8_t *payload, size_t size);
+
+/* Keep a group's first reply, into which its rows' states point. Returns false on error. */
+bool save_reply(Group *group, Slice payload);
+
+/* Methods of the Python type. */
+PyObject *coord_take(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
+PyObject *coord_take_frames(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
+
+/* ---- gets.c: the functions that return an int return the same as `handle_reply` */
+
+/* Process an owner's Fetched. The reader is positioned after the message's kind. */
+int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader, Slice payload);
+
+/* Replace the rows' states by those that the client may see. */
+int hide_expired(const Coordinator *coord, Pending *req);
+
+/* Return whether a group that has all its replies must repair a copy without delay. */
+bool needs_repair_now(const Coordinator *coord, const Group *group);
+
+/* Keep the stale copies of a finished get for `stale_reads`. Returns false on error. */
+bool delay_repairs(Coordinator *coord, const Pending *req);
+
+/* The method of the Python type. */
+PyObject *coord_stale_reads(Coordinator *coord, PyObject *unused);
+
+/* ---- pending.c */
+
+/* Allocate memory that lives as long as a request. Returns NULL on error. */
+void *allocate_for(Pending *req, size_t size);
+
+/* Remove a request from a list. */
+void list_remove(List *list, Pending *req);
+
+/* Free a request, and stop waiting for its calls. */
+void free_pending(Coordinator *coord, Pending *req);
+
+/* Queue a request for handover to the slow path, which happens at the next `end`. */
+void hand_over(Coordinator *coord, Pending *req);
+
+/* Begin a prepared request, and buffer its first messages. */
+void start_pending(Coordinator *coord, Pending *req);
+
+/* List the messages sent for a request that is being handed over to the slow path. Each is
+ * (connection index, kind, first key, call id, reply time or 0, reply payload or None). The payload
+ * is always None for a Merge, because all its replies are identical. */
+PyObject *messages_of(const Pending *req);
+
+/* Free all requests in a list. */
+void free_list(Coordinator *coord, List *list);
+
+/* Methods of the Python type. */
+PyObject *coord_hand_over(Coordinator *coord, PyObject *unused);
+PyObject *coord_hand_over_late(Coordinator *coord, PyObject *args);
+PyObject *coord_hand_over_late_mints(Coordinator *coord, PyObject *args);
+
+/* ---- answers.c */
+
+/* Record that a group has reached its quorum, and build the answer once all groups have. Returns
+ * false if the slow path must answer instead; an exception may then be set. */
+bool answer(Coordinator *coord, Pending *req);
+
+/* Return the size of the states that a read has found. */
+size_t found_bytes(const Pending *req);
+
+/* Encode the frame of the answer into `coord->body`. Returns false on error. */
+bool encode_answer(Coordinator *coord, const Pending *req);
+
+/* Record the latencies of the requests that were answered since the last call. */
+void record_latencies(Coordinator *coord, double now);
+
+/* ---- exact.c */
+
+/* Process an owner's FetchedExact, and set `has_quorum` once a majority agrees on every key.
+ * Returns 1, 0 if the slow path is needed, or -1 on error. */
+int on_fetched_exact(const Coordinator *coord, Group *group, uint32_t owner, Slice payload);
+
+/* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
+bool encode_exact_answer(Buffer *out, const Pending *req);
+PyObject *exact_answer_columns(const Pending *req);
+
+/* ---- backlog.c */
+
+/* Copy a request. Returns NULL on error. */
+Waiting *new_waiting(InlineConnection *client, Slice payload, int64_t keys, double now);
+void free_waiting(Waiting *one);
+
+void backlog_append(Backlog *backlog, Waiting *one);
+
+/* Remove the first request of a backlog that is not empty. */
+Waiting *backlog_pop(Backlog *backlog);
+
+/* The method of the Python type. */
+PyObject *coord_take_waiting(Coordinator *coord, PyObject *before);
+
+/* ---- inline.c */
+
+/* Answer a request that has no handle. Returns 1, 0 if Python must do it, or -1 on error. */
+int answer_inline(Coordinator *coord, Pending *req);
+
+/* Create the handle of a request that the inline server began, unless it has one. Returns false on
+ * error. */
+bool report_request(Coordinator *coord, Pending *req);

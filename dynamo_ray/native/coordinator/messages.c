@@ -1,0 +1,114 @@
+/* Encodes a coordinator's messages to nodes; core/messages/messages.py defines their columns. */
+#include "coordinator/coordinator.h"
+
+/* Write the fields of a message that precede its keys. The message expires after `timeout_s`. */
+static size_t begin_message(Peer *peer, Group *group, size_t fields, uint64_t kind,
+                            double timeout_s) {
+    size_t start = begin_frame(&peer->out, fields, peer->last + 2, kind);
+    put_uint(&peer->out, (uint64_t)(peer->clock_ms + (int64_t)(timeout_s * 1000)));
+    put_bytes(&peer->out, group->route->epoch, EPOCH_SIZE);
+    return start;
+}
+
+/* Finish a message and record its call. If out of memory, discard it and return false. */
+static bool end_message(Peer *peer, Group *group, uint32_t owner, size_t start) {
+    if (!end_frame(&peer->out, start) || !add_call(&peer->calls, peer->last + 2, group, owner)) {
+        peer->out.size = start;
+        peer->out.failed = false;
+        return false;
+    }
+    peer->last += 2;
+    group->messages[owner].call = peer->last;
+    group->messages[owner].replied_at = 0;
+    group->sent++;
+    return true;
+}
+
+static void put_keys(Buffer *out, const Group *group) {
+    const Row *rows = group->req->rows;
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        const Slice *key = &rows[group->rows[i]].key;
+        put_bytes(out, key->ptr, key->size);
+    }
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, rows[group->rows[i]].partition);
+}
+
+/* Write each row's `value`, which is a value for a Mint and a state for a Merge. */
+static void put_values(Buffer *out, const Group *group) {
+    const Row *rows = group->req->rows;
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        const Slice *value = &rows[group->rows[i]].value;
+        put_bytes(out, value->ptr, value->size);
+    }
+}
+
+static bool send_mint(Coordinator *coord, Group *group) {
+    Peer *peer = &coord->peers[group->route->nodes[0]];
+    double left_s = group->req->deadline - coord->now;
+    /* Leave enough time to try another owner if this one is slow. */
+    bool has_next_owner = group->route->owners > 1 && group->count <= MAX_MINT_KEYS;
+    if (has_next_owner && peer->start_s < left_s) left_s = peer->start_s;
+    size_t start = begin_message(peer, group, 11, MINT, left_s);
+    Buffer *out = &peer->out;
+    put_keys(out, group);
+    put_values(out, group);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        Slice clock = clock_in(row_at(group, i)->context);
+        put_bytes(out, clock.ptr, clock.size);
+    }
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++)
+        put_bytes(out, row_at(group, i)->put_id.ptr, PUT_ID_SIZE);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, row_at(group, i)->ttl_ms);
+    put_bytes_head(out, 0); /* no hint */
+    return end_message(peer, group, 0, start);
+}
+
+bool send_merges(Coordinator *coord, Group *group) {
+    const Route *route = group->route;
+    double timeout_s = Py_MAX(0, group->req->deadline - coord->now) + coord->linger_s;
+    Slice columns = {NULL, 0}; /* encoded for the first node, and copied for the others */
+    for (uint32_t i = 1; i < route->copies; i++) {
+        Peer *peer = &coord->peers[route->nodes[i]];
+        Buffer *out = &peer->out;
+        size_t start = begin_message(peer, group, 9, MERGE, timeout_s), columns_at = out->size;
+        if (columns.ptr == NULL) {
+            put_keys(out, group);
+            put_values(out, group);
+        } else {
+            append_bytes(out, columns);
+        }
+        size_t size = out->size - columns_at;
+        put_bytes(out, route->hint_for[i], i < route->owners ? 0 : NODE_ID_SIZE);
+        put_bool(out, false); /* the reply need not wait for an fsync */
+        if (!end_message(peer, group, i, start)) return false;
+        columns = (Slice){out->ptr + columns_at, size};
+    }
+    return true;
+}
+
+int fetch_kind(const Pending *req) { return req->kind == CLIENT_EXACT ? FETCH_EXACT : FETCH; }
+
+static bool send_fetches(Coordinator *coord, Group *group) {
+    double left_s = group->req->deadline - coord->now;
+    for (uint32_t i = 0; i < group->route->owners; i++) {
+        Peer *peer = &coord->peers[group->route->nodes[i]];
+        size_t start = begin_message(peer, group, 6, fetch_kind(group->req), left_s);
+        put_keys(&peer->out, group);
+        if (!end_message(peer, group, i, start)) return false;
+    }
+    return true;
+}
+
+bool send_all(Coordinator *coord, Pending *req) {
+    for (size_t g = 0; g < req->group_count; g++) {
+        Group *group = &req->groups[g];
+        if (!(is_put(req) ? send_mint(coord, group) : send_fetches(coord, group))) return false;
+    }
+    return true;
+}

@@ -1,0 +1,181 @@
+/* A coordinator's connections to nodes, and the routes that say which of them own a key. */
+#include "coordinator/coordinator.h"
+
+static PyObject *send_now, *open_calls, *abort_now; /* methods of wire/connections.py */
+
+bool init_peer_names(void) {
+    open_calls = PyUnicode_InternFromString("open_calls");
+    send_now = PyUnicode_InternFromString("send_now");
+    abort_now = PyUnicode_InternFromString("abort");
+    return open_calls != NULL && send_now != NULL && abort_now != NULL;
+}
+
+bool open_peer(Coordinator *coord, Peer *peer) {
+    if (peer->is_open) return true;
+    if (peer->connection == NULL) return false;
+    const InlineServer *server = coord->serving.server;
+    if (is_for_callers(coord) && (peer->conn == NULL || !peer->conn->sock.is_active)) return false;
+    int is_borrowed = server != NULL && peer->conn != NULL ? borrow_conn(peer->conn) : 0;
+    if (is_borrowed) {
+        const BorrowedSocket *sock = &peer->conn->sock;
+        peer->last = sock->last;
+        peer->clock_ms = (int64_t)remote_now_ms(sock, coord->now);
+        peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
+        return peer->is_open;
+    }
+    assert(!is_for_callers(coord));
+    PyObject *result = PyObject_CallMethodNoArgs(peer->connection, open_calls);
+    if (result == NULL) return false;
+    if (result != Py_None) {
+        unsigned long long last;
+        long long clock_ms;
+        if (PyArg_ParseTuple(result, "KL", &last, &clock_ms) && clock_ms >= 0) {
+            peer->last = last;
+            peer->clock_ms = clock_ms;
+            peer->is_open = true;
+        }
+    }
+    Py_DECREF(result);
+    return peer->is_open;
+}
+
+bool flush_peers(Coordinator *coord) {
+    assert(coord->serving.server ==
+           NULL); /* Python must not use a connection during inline serving */
+    bool ok = true;
+    for (size_t i = 0; i < coord->peer_count; i++) {
+        Peer *peer = &coord->peers[i];
+        if (!peer->is_open) continue;
+        peer->is_open = false;
+        if (peer->out.size == 0) continue;
+        PyObject *connection = Py_NewRef(peer->connection);
+        PyObject *frames =
+            PyBytes_FromStringAndSize((const char *)peer->out.ptr, (Py_ssize_t)peer->out.size);
+        PyObject *last = PyLong_FromUnsignedLongLong(peer->last), *rc = NULL;
+        clear_buffer(&peer->out);
+        if (frames != NULL && last != NULL)
+            rc = PyObject_CallMethodObjArgs(connection, send_now, frames, last, NULL);
+        Py_XDECREF(frames);
+        Py_XDECREF(last);
+        if (rc == NULL) {
+            PyErr_WriteUnraisable(connection);
+            rc = PyObject_CallMethodNoArgs(connection, abort_now);
+        }
+        Py_DECREF(connection);
+        Py_XDECREF(rc);
+        ok = ok && rc != NULL;
+    }
+    return ok;
+}
+
+/* connect(index, connection or None, start_s, late_s, conn=None, is_slow=False): see Peer. */
+PyObject *coord_connect(Coordinator *coord, PyObject *args) {
+    unsigned int pos;
+    PyObject *connection, *conn = Py_None;
+    double start_s, late_s;
+    int is_slow = false;
+    if (!PyArg_ParseTuple(args, "IOdd|Op", &pos, &connection, &start_s, &late_s, &conn, &is_slow))
+        return NULL;
+    if (pos >= 1 << 16) {
+        PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
+        return NULL;
+    }
+    if (pos >= coord->peer_count) {
+        Peer *peers = PyMem_Realloc(coord->peers, (pos + 1) * sizeof(Peer));
+        if (peers == NULL) return PyErr_NoMemory();
+        memset(peers + coord->peer_count, 0, (pos + 1 - coord->peer_count) * sizeof(Peer));
+        coord->peers = peers;
+        coord->peer_count = pos + 1;
+    }
+    Peer *peer = &coord->peers[pos];
+    if (connection != peer->connection && (peer->is_open || peer->calls.count)) {
+        PyErr_SetString(PyExc_RuntimeError, "cannot replace a connection that has calls in flight");
+        return NULL;
+    }
+    Py_XSETREF(peer->connection, connection == Py_None ? NULL : Py_NewRef(connection));
+    Py_XSETREF(peer->conn, Py_IS_TYPE(conn, &InlineConnectionType)
+                               ? (InlineConnection *)Py_NewRef(conn)
+                               : NULL);
+    peer->start_s = start_s;
+    peer->late_s = late_s;
+    peer->is_slow = is_slow;
+    Py_RETURN_NONE;
+}
+
+void free_routes(Coordinator *coord) {
+    PyMem_Free(coord->routes);
+    PyMem_Free(coord->route_of);
+    PyMem_Free(coord->route_keys);
+    PyMem_Free(coord->used_routes);
+    coord->routes = NULL;
+    coord->route_of = coord->route_keys = coord->used_routes = NULL;
+    coord->route_count = coord->partitions = 0;
+}
+
+static bool read_route(Coordinator *coord, Route *route, PyObject *spec) {
+    const char *epoch, *replaced;
+    Py_ssize_t epoch_size, replaced_size;
+    PyObject *nodes;
+    if (!PyArg_ParseTuple(spec, "y#O!y#", &epoch, &epoch_size, &PyTuple_Type, &nodes, &replaced,
+                          &replaced_size))
+        return false;
+    size_t copies = (size_t)PyTuple_GET_SIZE(nodes);
+    size_t stand_ins = (size_t)replaced_size / NODE_ID_SIZE;
+    memset(route, 0, sizeof *route);
+    if (epoch_size != EPOCH_SIZE || copies > MAX_COPIES || stand_ins >= copies)
+        return true; /* slow path only */
+    memcpy(route->epoch, epoch, EPOCH_SIZE);
+    for (size_t i = 0; i < copies; i++) {
+        size_t peer = PyLong_AsSize_t(PyTuple_GET_ITEM(nodes, (Py_ssize_t)i));
+        if (PyErr_Occurred()) return false;
+        if (peer >= coord->peer_count) {
+            PyErr_SetString(PyExc_IndexError,
+                            "a route has an unknown connection index; call connect() first");
+            return false;
+        }
+        route->nodes[i] = (uint32_t)peer;
+    }
+    route->copies = (uint32_t)copies;
+    route->owners = (uint32_t)(copies - stand_ins);
+    for (size_t i = 0; i < stand_ins; i++)
+        memcpy(route->hint_for[route->owners + i], replaced + i * NODE_ID_SIZE, NODE_ID_SIZE);
+    return true;
+}
+
+/* set_routes(route index per partition, routes): each route is (epoch, connection indexes of the
+ * healthy owners and then of the stand-ins, concatenated ids of the owners that these replace). No
+ * request may be in flight. */
+PyObject *coord_set_routes(Coordinator *coord, PyObject *args) {
+    PyObject *route_ids, *routes;
+    if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
+        return NULL;
+    if (coord->open.first != NULL || coord->handover.first != NULL) {
+        PyErr_SetString(PyExc_RuntimeError, "cannot change routes while requests are in flight");
+        return NULL;
+    }
+    size_t partitions = (size_t)PyTuple_GET_SIZE(route_ids),
+           count = (size_t)PyTuple_GET_SIZE(routes);
+    free_routes(coord);
+    coord->routes = PyMem_Calloc(count + 1, sizeof(Route));
+    coord->route_of = PyMem_Calloc(partitions + 1, sizeof(uint32_t));
+    coord->route_keys = PyMem_Calloc(count + 1, sizeof(uint32_t));
+    coord->used_routes = PyMem_Calloc(count + 1, sizeof(uint32_t));
+    bool ok = coord->routes && coord->route_of && coord->route_keys && coord->used_routes;
+    if (!ok) PyErr_NoMemory();
+    for (size_t i = 0; ok && i < count; i++)
+        ok = read_route(coord, &coord->routes[i], PyTuple_GET_ITEM(routes, (Py_ssize_t)i));
+    for (size_t i = 0; ok && i < partitions; i++) {
+        size_t route = PyLong_AsSize_t(PyTuple_GET_ITEM(route_ids, (Py_ssize_t)i));
+        ok = !PyErr_Occurred() && route < count;
+        coord->route_of[i] = (uint32_t)route;
+    }
+    if (!ok) {
+        free_routes(coord);
+        if (!PyErr_Occurred())
+            PyErr_SetString(PyExc_IndexError, "a partition's route index is out of range");
+        return NULL;
+    }
+    coord->route_count = count;
+    coord->partitions = (uint32_t)partitions;
+    Py_RETURN_NONE;
+}

@@ -1,0 +1,134 @@
+/* Tracks a coordinator's requests in flight, and hands them over to the slow path. */
+#include "coordinator/coordinator.h"
+
+static void list_append(List *list, Pending *req) {
+    req->prev = list->last;
+    req->next = NULL;
+    *(list->last != NULL ? &list->last->next : &list->first) = req;
+    list->last = req;
+}
+
+void list_remove(List *list, Pending *req) {
+    *(req->prev != NULL ? &req->prev->next : &list->first) = req->next;
+    *(req->next != NULL ? &req->next->prev : &list->last) = req->prev;
+}
+
+void *allocate_for(Pending *req, size_t size) {
+    Allocation *allocation = PyMem_Malloc(sizeof *allocation + size);
+    if (allocation == NULL) return PyErr_NoMemory();
+    allocation->next = req->allocations;
+    req->allocations = allocation;
+    return allocation->content;
+}
+
+void free_pending(Coordinator *coord, Pending *req) {
+    coord->in_flight--;
+    if (!req->is_answered) coord->unanswered--;
+    for (size_t g = 0; g < req->group_count; g++) {
+        Group *group = &req->groups[g];
+        for (uint32_t i = 0; i < group->sent; i++) {
+            if (group->messages[i].replied_at == 0)
+                remove_call(&coord->peers[group->route->nodes[i]].calls, group->messages[i].call);
+            Py_XDECREF(group->messages[i].reply);
+        }
+        Py_XDECREF(group->reply);
+    }
+    for (Allocation *one = req->allocations, *next; one != NULL; one = next) {
+        next = one->next;
+        PyMem_Free(one);
+    }
+    PyMem_Free(req->missed_ms.ptr);
+    Py_XDECREF(req->handle);
+    Py_XDECREF(req->client);
+    Py_DECREF(req->source);
+    PyMem_Free(req);
+}
+
+void hand_over(Coordinator *coord, Pending *req) {
+    req->handed_over = true;
+    list_remove(&coord->open, req);
+    list_append(&coord->handover, req);
+}
+
+void start_pending(Coordinator *coord, Pending *req) {
+    coord->in_flight++;
+    coord->unanswered++;
+    list_append(&coord->open, req);
+    if (!send_all(coord, req)) hand_over(coord, req); /* out of memory: use the slow path */
+}
+
+PyObject *messages_of(const Pending *req) {
+    PyObject *messages = PyList_New(0);
+    for (size_t g = 0; messages != NULL && g < req->group_count; g++) {
+        const Group *group = &req->groups[g];
+        const Slice *key = &req->rows[group->rows[0]].key;
+        for (uint32_t i = 0; messages != NULL && i < group->sent; i++) {
+            int kind = !is_put(req) ? fetch_kind(req) : i == 0 ? MINT : MERGE;
+            bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
+            PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
+            PyObject *message =
+                Py_BuildValue("Iiy#KdO", group->route->nodes[i], kind, key->ptr,
+                              (Py_ssize_t)key->size, (unsigned long long)group->messages[i].call,
+                              group->messages[i].replied_at, has_reply ? reply : Py_None);
+            if (message == NULL || PyList_Append(messages, message)) Py_CLEAR(messages);
+            Py_XDECREF(message);
+        }
+    }
+    return messages;
+}
+
+PyObject *coord_hand_over(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    while (coord->open.first != NULL) hand_over(coord, coord->open.first);
+    Py_RETURN_NONE;
+}
+
+/* Return whether a mint is overdue at time `now`, so that another owner should be tried. */
+static bool is_mint_late(const Coordinator *coord, const Pending *req, double now) {
+    for (size_t g = 0; is_put(req) && g < req->group_count; g++) {
+        const Group *group = &req->groups[g];
+        if (group->replies || group->route->owners < 2 || group->count > MAX_MINT_KEYS) continue;
+        if (req->start_time + coord->peers[group->route->nodes[0]].late_s <= now) return true;
+    }
+    return false;
+}
+
+/* Return whether a quorum read of exact keys waits because its first replies disagree. */
+static bool is_disputed(const Pending *req) {
+    for (size_t g = 0; req->kind == CLIENT_EXACT && g < req->group_count; g++)
+        if (req->groups[g].replies >= req->quorum && !req->groups[g].has_quorum) return true;
+    return false;
+}
+
+/* hand_over_late(now, tick_s): requests that are merely slow stay on the fast path, because
+ * handing them over would slow a busy coordinator down further. */
+PyObject *coord_hand_over_late(Coordinator *coord, PyObject *args) {
+    double now, tick_s;
+    if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
+    for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
+        next = req->next;
+        bool is_late = req->deadline <= now + tick_s || is_disputed(req);
+        if (req->is_answered) is_late = req->answered_at + tick_s <= now;
+        /* The slow path notes the stale copies of each group as soon as that is complete. */
+        if (is_late || req->has_stale_copies) hand_over(coord, req);
+    }
+    Py_RETURN_NONE;
+}
+
+/* hand_over_late_mints(until) */
+PyObject *coord_hand_over_late_mints(Coordinator *coord, PyObject *args) {
+    double until;
+    if (!PyArg_ParseTuple(args, "d", &until)) return NULL;
+    for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
+        next = req->next;
+        if (is_mint_late(coord, req, until)) hand_over(coord, req);
+    }
+    Py_RETURN_NONE;
+}
+
+void free_list(Coordinator *coord, List *list) {
+    while (list->first != NULL) {
+        Pending *req = list->first;
+        list_remove(list, req);
+        free_pending(coord, req);
+    }
+}

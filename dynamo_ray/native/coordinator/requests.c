@@ -1,0 +1,225 @@
+/* Starts a client's request: groups its keys by route, in order of first appearance. */
+#include "coordinator/coordinator.h"
+
+static PyObject *deadline; /* attribute of the caller's handle */
+
+bool init_request_names(void) {
+    deadline = PyUnicode_InternFromString("deadline");
+    return deadline != NULL;
+}
+
+/* Map a key's MD5 digest to its partition: floor(digest / 2^128 * number of partitions). */
+static uint32_t partition_of(const Coordinator *coord, const uint8_t digest[16]) {
+    uint64_t carry = 0;
+    for (int i = 12; i >= 0; i -= 4)
+        carry = (read_u32(digest + i) * (uint64_t)coord->partitions + carry) >> 32;
+    return (uint32_t)carry;
+}
+
+static void find_partitions(const Coordinator *coord, Row *rows, size_t count) {
+    uint8_t digests[MD5_LANES][16];
+    const uint8_t *pos[MD5_LANES];
+    size_t size[MD5_LANES];
+    for (size_t first = 0, n; first < count; first += n) {
+        bool all_short = count - first >= MD5_LANES;
+        for (size_t i = 0; all_short && i < MD5_LANES; i++) {
+            pos[i] = rows[first + i].key.ptr;
+            size[i] = rows[first + i].key.size;
+            all_short = size[i] <= MD5_SHORT;
+        }
+        n = all_short ? MD5_LANES : 1;
+        if (all_short) md5_16_x8(digests, pos, size);
+        else md5_16(digests[0], rows[first].key.ptr, rows[first].key.size);
+        for (size_t i = 0; i < n; i++) rows[first + i].partition = partition_of(coord, digests[i]);
+    }
+}
+
+/* Count the keys per route. Returns the number of routes used, or 0 if one has no owner. */
+static size_t route_rows(Coordinator *coord) {
+    size_t groups = 0;
+    for (size_t r = 0; r < coord->route_count; r++) coord->route_keys[r] = 0;
+    find_partitions(coord, coord->parsed.rows, coord->parsed.count);
+    for (size_t i = 0; i < coord->parsed.count; i++) {
+        uint32_t route = coord->route_of[coord->parsed.rows[i].partition];
+        if (coord->routes[route].owners == 0) return 0;
+        if (coord->route_keys[route]++ == 0) coord->used_routes[groups++] = route;
+    }
+    return groups;
+}
+
+/* Allocate the current request and group its rows by route. Returns NULL if out of memory. */
+static Pending *new_pending(const Coordinator *coord, size_t groups) {
+    size_t count = coord->parsed.count;
+    size_t head = sizeof(Pending) + groups * sizeof(Group);
+    Pending *req = PyMem_Malloc(head + count * (sizeof(Row) + sizeof(uint32_t)));
+    if (req == NULL) return NULL;
+    memset(req, 0, head);
+    req->rows = (Row *)((uint8_t *)req + head);
+    req->order = (uint32_t *)(req->rows + count);
+    req->count = count;
+    req->group_count = req->open = req->incomplete = groups;
+    memcpy(req->rows, coord->parsed.rows, count * sizeof(Row));
+    uint32_t *next = req->order;
+    for (size_t g = 0; g < groups; g++) {
+        uint32_t route = coord->used_routes[g];
+        Group *group = &req->groups[g];
+        group->req = req;
+        group->route = &coord->routes[route];
+        group->rows = next;
+        group->count = coord->route_keys[route];
+        next += group->count;
+        coord->route_keys[route] = (uint32_t)(group->rows - req->order); /* now a write cursor */
+    }
+    for (size_t i = 0; i < count; i++)
+        req->order[coord->route_keys[coord->route_of[req->rows[i].partition]]++] = (uint32_t)i;
+    return req;
+}
+
+uint64_t weight_of(const ClientRequest *request) {
+    uint64_t weight = 0;
+    for (size_t i = 0; i < request->count; i++) weight += KEY_COST + request->rows[i].value.size;
+    return weight;
+}
+
+/* Return whether the slow path must check the puts, because it may have to refuse some. */
+static bool may_be_refused(const Coordinator *coord, const ClientRequest *request) {
+    for (size_t i = 0; !coord->allows_absolute_ttl && i < request->count; i++)
+        if (request->rows[i].ttl_ms > TTL_MAX_MS) return true;
+    return !has_valid_contexts(coord, request);
+}
+
+Pending *prepare(Coordinator *coord) {
+    const ClientRequest *request = &coord->parsed;
+    bool writes = request->kind == CLIENT_PUT;
+    if (writes && may_be_refused(coord, request)) return NULL;
+    uint32_t fallback = writes ? coord->default_w : coord->default_r;
+    uint32_t quorum = request->quorum ? request->quorum : fallback;
+    if (request->kind == CLIENT_EXACT) quorum = coord->exact_quorum;
+    size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
+    for (size_t g = 0; g < groups; g++) {
+        const Route *route = &coord->routes[coord->used_routes[g]];
+        bool is_fast = quorum <= (writes && !request->is_strict ? route->copies : route->owners);
+        if (writes && coord->peers[route->nodes[0]].is_slow) return NULL;
+        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->owners); i++)
+            is_fast = open_peer(coord, &coord->peers[route->nodes[i]]);
+        if (!is_fast) return NULL;
+    }
+    Pending *req = groups ? new_pending(coord, groups) : NULL;
+    if (req == NULL) return NULL;
+    req->kind = request->kind;
+    req->quorum = quorum;
+    req->is_strict = request->is_strict;
+    req->start_time = coord->now;
+    req->wall_ms = coord->wall_ms;
+    for (size_t i = 0; writes && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
+    req->weight = weight_of(request);
+    return req;
+}
+
+static void move_slice(Slice *slice, const uint8_t *from, const uint8_t *to) {
+    if (slice->ptr != NULL) slice->ptr = to + (slice->ptr - from);
+}
+
+bool copy_payload(Pending *req, Slice payload) {
+    req->source = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    if (req->source == NULL) return false;
+    req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
+    for (size_t i = 0; i < req->count; i++) {
+        move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
+        if (!is_put(req)) continue;
+        move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
+        move_slice(&req->rows[i].context, payload.ptr, req->payload.ptr);
+        move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
+    }
+    return true;
+}
+
+/* Send a request's first messages. `handle` is the caller's handle, which is returned with the
+ * answer. Returns false with an exception set if `handle.deadline` is not a number. */
+static bool start(Coordinator *coord, Pending *req, PyObject *handle, PyObject *source) {
+    PyObject *until = PyObject_GetAttr(handle, deadline);
+    req->deadline = until == NULL ? -1 : PyFloat_AsDouble(until);
+    Py_XDECREF(until);
+    if (PyErr_Occurred()) {
+        PyMem_Free(req);
+        return false;
+    }
+    req->handle = Py_NewRef(handle);
+    req->source = Py_NewRef(source);
+    start_pending(coord, req);
+    return true;
+}
+
+/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
+PyObject *coord_submit(Coordinator *coord, PyObject *args) {
+    PyObject *handle, *columns;
+    int kind, is_strict;
+    ClientRequest *request = &coord->parsed;
+    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
+                          &request->quorum))
+        return NULL;
+    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT) return PyLong_FromLong(0);
+    request->kind = (uint64_t)kind;
+    request->is_strict = is_strict;
+    Pending *req = read_client_columns(request, &coord->limits, columns) ? prepare(coord) : NULL;
+    if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
+    PyObject *result = PyLong_FromUnsignedLongLong(req->weight);
+    if (result == NULL) PyMem_Free(req);
+    if (result == NULL || !start(coord, req, handle, columns)) {
+        Py_XDECREF(result);
+        return NULL;
+    }
+    return result;
+}
+
+/* Start the request in `payload`. Returns 1 if started, 0 for the slow path, and -1 on error. */
+static int submit_frame(Coordinator *coord, PyObject *admit, PyObject *source, Slice payload) {
+    ClientRequest *request = &coord->parsed;
+    if (!read_client_frame(request, &coord->limits, payload.ptr, payload.size)) return 0;
+    Pending *req = prepare(coord);
+    if (req == NULL) return PyErr_Occurred() ? -1 : 0;
+    req->call = request->call;
+    req->payload = payload;
+    PyObject *handle = PyObject_CallFunction(admit, "KiKK", (unsigned long long)request->call,
+                                             (int)request->kind, (unsigned long long)req->weight,
+                                             (unsigned long long)request->expires_ms);
+    if (handle == NULL || handle == Py_None) { /* not admitted yet, or expired */
+        PyMem_Free(req);
+        Py_XDECREF(handle);
+        return handle == NULL ? -1 : 0;
+    }
+    bool ok = start(coord, req, handle, source);
+    Py_DECREF(handle);
+    return ok ? 1 : -1;
+}
+
+/* submit_frames(admit, chunk): stops at a non-simple request, or if `admit` returns None. */
+PyObject *coord_submit_frames(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2 || !PyBytes_CheckExact(args[1])) {
+        PyErr_SetString(PyExc_TypeError, "submit_frames() takes a callable and a bytes object");
+        return NULL;
+    }
+    const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(args[1]), *pos = begin;
+    const uint8_t *end = pos + PyBytes_GET_SIZE(args[1]);
+    Slice payload;
+    int rc = 1;
+    while (rc == 1 && (payload = frame_payload(pos, (size_t)(end - pos))).ptr != NULL) {
+        rc = submit_frame(coord, args[0], args[1], payload);
+        if (rc == 1) pos = payload.ptr + payload.size;
+    }
+    return rc < 0 ? NULL : PyLong_FromSize_t((size_t)(pos - begin));
+}
+
+/* submit_payload(admit, payload): the caller must have verified the frame's checksum. */
+PyObject *coord_submit_payload(Coordinator *coord, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2) {
+        PyErr_SetString(PyExc_TypeError, "submit_payload() takes 2 arguments: admit and payload");
+        return NULL;
+    }
+    PyObject *copy = PyBytes_FromObject(args[1]);
+    if (copy == NULL) return NULL;
+    Slice payload = {(const uint8_t *)PyBytes_AS_STRING(copy), (size_t)PyBytes_GET_SIZE(copy)};
+    int rc = submit_frame(coord, args[0], copy, payload);
+    Py_DECREF(copy);
+    return rc < 0 ? NULL : PyBool_FromLong(rc);
+}

@@ -1,0 +1,139 @@
+/* A storage node's answer to a quorum read of exact keys, as in `Acceptor.on_fetch`.
+ *
+ * It covers registers that are fsynced, in partitions in which the node may vote. */
+#include "node/node.h"
+#include "read_replies.h"
+
+/* The layout of a register's content; see HEAD and ENTRY in core/exact/content.py. */
+enum { VERSION_AT = 1, TTL_AT = 9, SINCE_AT = 17, SINCE_SIZE = 16, COUNT_AT = 49 };
+enum { CONTENT_HEAD = 51, CONTENT_ENTRY = 37 };
+
+typedef struct {
+    Slice accepted, since;
+    ReadReply read_reply;
+} Register;
+
+/* Remove a field with a 2-byte length from the start of `rest`. False if it is truncated. */
+static bool take_field(Slice *rest, Slice *field) {
+    if (rest->size < 2 || rest->size - 2 < read_u16(rest->ptr)) return false;
+    *field = (Slice){rest->ptr + 2, read_u16(rest->ptr)};
+    *rest = (Slice){field->ptr + field->size, rest->size - 2 - field->size};
+    return true;
+}
+
+/* Decode a register (core/exact/ballots.py). Returns false if it needs the slow path. */
+static bool decode_register(const Block *block, Register *reg) {
+    StateView view;
+    Slice promised;
+    *reg = (Register){0};
+    if (block == NULL) return true;
+    read_state(block, &view);
+    if (view.rest != view.head + view.head_size) return false; /* stored as a packed state */
+    Slice rest = {view.head, state_size(&view)};
+    if (!take_field(&rest, &promised) || !take_field(&rest, &reg->accepted)) return false;
+    if (rest.size == 0) return true;
+    if (rest.size < CONTENT_HEAD) return false;
+    if (!rest.ptr[0]) return true; /* a tombstone */
+    size_t value_at = CONTENT_HEAD + (size_t)read_u16(rest.ptr + COUNT_AT) * CONTENT_ENTRY;
+    if (rest.size < value_at) return false;
+    reg->since = (Slice){rest.ptr + SINCE_AT, SINCE_SIZE};
+    reg->read_reply = (ReadReply){read_u64(rest.ptr + VERSION_AT),
+                                  read_u64(rest.ptr + TTL_AT),
+                                  {rest.ptr + value_at, rest.size - value_at}};
+    return true;
+}
+
+/* Return the borrowed item for (partition, key), or NULL if there is none, or on error. */
+static PyObject *item_of(PyObject *dict, uint32_t partition, Slice key) {
+    if (PyDict_GET_SIZE(dict) == 0) return NULL;
+    PyObject *place = Py_BuildValue("Iy#", partition, key.ptr, (Py_ssize_t)key.size);
+    PyObject *item = place == NULL ? NULL : PyDict_GetItemWithError(dict, place);
+    Py_XDECREF(place);
+    return item;
+}
+
+/* Return the partition's acceptor ids as borrowed bytes, or NULL if the node may not vote, or on
+ * error. */
+static PyObject *acceptor_ids_of(const ExactKeys *exact, uint32_t partition) {
+    PyObject *number = PyLong_FromUnsignedLong(partition);
+    PyObject *acceptor_ids = number == NULL ? NULL : PyDict_GetItemWithError(exact->voting, number);
+    Py_XDECREF(number);
+    return acceptor_ids != NULL && PyBytes_CheckExact(acceptor_ids) ? acceptor_ids : NULL;
+}
+
+/* Rule fsynced-votes: a reply shows neither a register nor metadata that a failure may undo. */
+static bool is_synced(const ExactKeys *exact, const Row *row) {
+    static const Slice meta_key = {(const uint8_t *)"", 0};
+    return item_of(exact->pending, row->partition, row->key) == NULL && !PyErr_Occurred() &&
+           item_of(exact->pending, row->partition, meta_key) == NULL && !PyErr_Occurred();
+}
+
+/* Set `row->age_ms`. Returns false if the node has not begun to time the value, or on error. */
+static bool find_age(const Node *node, Row *row, const Register *reg) {
+    const char *since;
+    Py_ssize_t size;
+    long long seen_ms;
+    row->age_ms = 0;
+    if (reg->read_reply.ttl_ms == 0) return true;
+    PyObject *seen = item_of(node->exact.ttl_started_at, row->partition, row->key);
+    if (seen == NULL || !PyArg_Parse(seen, "(y#L)", &since, &size, &seen_ms)) return false;
+    if (size != SINCE_SIZE || memcmp(since, reg->since.ptr, SINCE_SIZE) != 0) return false;
+    row->age_ms = node->now_ms - (uint64_t)seen_ms;
+    return seen_ms >= 0 && (uint64_t)seen_ms <= node->now_ms;
+}
+
+static void put_read_reply(Buffer *out, PyObject *acceptor_ids, const Register *reg) {
+    Slice head_of_stamp = {(const uint8_t *)PyBytes_AS_STRING(acceptor_ids),
+                           (size_t)PyBytes_GET_SIZE(acceptor_ids)};
+    size_t stamp = head_of_stamp.size + reg->accepted.size;
+    put_bytes_head(out, READ_REPLY_HEAD + stamp + reg->read_reply.value.size);
+    put_byte(out, reg->read_reply.value.ptr != NULL);
+    put_number(out, reg->read_reply.version, 8);
+    put_number(out, reg->read_reply.ttl_ms, 8);
+    put_number(out, stamp, 2);
+    append_bytes(out, head_of_stamp);
+    append_bytes(out, reg->accepted);
+    append_bytes(out, reg->read_reply.value);
+}
+
+int put_read_replies(Node *node, Request *request, Buffer *out) {
+    const ExactKeys *exact = &node->exact;
+    size_t start = out->size;
+    if (exact->maps == NULL) return 0;
+    put_array(out, request->count);
+    for (size_t i = 0; i < request->count; i++) {
+        Row *row = &request->rows[i];
+        Register reg;
+        PyObject *table = PyList_GetItem(exact->maps, row->partition);
+        bool is_simple = table != NULL && Py_IS_TYPE(table, &TableType) && is_synced(exact, row) &&
+                         out->size - start <= node->limits.batch_bytes &&
+                         decode_register(find_block((Table *)table, hash_key(row->key)), &reg) &&
+                         find_age(node, row, &reg);
+        PyObject *acceptor_ids = is_simple ? acceptor_ids_of(exact, row->partition) : NULL;
+        if (acceptor_ids == NULL) return PyErr_Occurred() ? -1 : 0;
+        if (reg.read_reply.value.size > LONG_BYTES) put_bytes(out, NULL, 0);
+        else put_read_reply(out, acceptor_ids, &reg);
+    }
+    put_array(out, request->count);
+    for (size_t i = 0; i < request->count; i++) put_uint(out, request->rows[i].age_ms);
+    return 1;
+}
+
+/* begin_exact(maps, voting, pending, ttl_started_at): see ExactKeys. */
+PyObject *node_begin_exact(Node *node, PyObject *args) {
+    PyObject *maps, *voting, *pending, *ttl_started_at;
+    if (!PyArg_ParseTuple(args, "O!O!O!O!", &PyList_Type, &maps, &PyDict_Type, &voting,
+                          &PyDict_Type, &pending, &PyDict_Type, &ttl_started_at))
+        return NULL;
+    clear_exact_keys(&node->exact);
+    node->exact = (ExactKeys){Py_NewRef(maps), Py_NewRef(voting), Py_NewRef(pending),
+                              Py_NewRef(ttl_started_at)};
+    Py_RETURN_NONE;
+}
+
+void clear_exact_keys(ExactKeys *exact) {
+    Py_CLEAR(exact->maps);
+    Py_CLEAR(exact->voting);
+    Py_CLEAR(exact->pending);
+    Py_CLEAR(exact->ttl_started_at);
+}

@@ -1,0 +1,47 @@
+/* Parses a Mint, Merge, Fetch or FetchExact request (core/messages/) into one row per key. The rows
+ * point into the received frame. */
+#pragma once
+
+#include "table/block.h"
+#include "msgpack.h"
+
+enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22 };
+enum { FETCH_EXACT = 76, FETCHED_EXACT = 77 };
+enum { EPOCH_SIZE = 8 };
+
+/* As in core/versions/expiry.py: a TTL above TTL_MAX_MS holds an absolute expiry time. */
+#define TTL_MAX_MS (UINT64_C(100) * 366 * 24 * 3600 * 1000)
+#define MAX_ENCODED_TTL (TTL_MAX_MS + (UINT64_C(1) << 48))
+
+typedef struct {
+    Slice key, put_id;
+    Slice value;   /* the value to mint, which is absent for a delete, or the state to merge */
+    Slice context; /* a put's context: a token at a coordinator, and a clock at a node */
+    union {
+        uint64_t ttl_ms; /* of a put */
+        uint64_t age_ms; /* of an exact key's value, if it has a lifetime */
+    };
+    uint32_t partition;
+    /* The rest is set only on storage nodes. */
+    uint32_t hash;          /* of the key (table/table.h) */
+    uint32_t held_put_hash; /* of the put id in `held` */
+    const Block *held;      /* the key's packed state before a write request, or NULL */
+} Row;
+
+typedef struct {
+    uint64_t call, kind, expires_ms;
+    Slice epoch;
+    Slice hint_for; /* the owner for which a merge makes this node a stand-in, or empty */
+    Row *rows;      /* reused for the next request */
+    size_t count, cap;
+} Request;
+
+/* Parse a frame's payload. Returns false if the message needs the slow path: it is invalid or of
+ * another kind, or it is a retried mint, a mint at a stand-in, or a merge that needs an fsync. */
+bool read_request(Request *request, const uint8_t *payload, size_t size);
+
+/* Read the columns that Mint and ClientPut share: values, contexts, put ids and TTLs. */
+void read_put_columns(Reader *reader, Row *rows, size_t count);
+
+/* Grow `rows` and `cap` to hold `count` rows. If out of memory, keep both and return false. */
+bool reserve_rows(Row **rows, size_t *cap, size_t count);

@@ -1,0 +1,175 @@
+/* A storage node's fetches, and the record of which keys its replies show. */
+#include "node/node.h"
+
+#include "table/column.h"
+
+/* Hash each row's key and prefetch its state. A lookup follows three pointers, so taking each step
+ * for all rows at once overlaps their cache misses. */
+void prefetch_rows(Node *node, Request *request) {
+    for (size_t i = 0; i < request->count; i++) {
+        Row *row = &request->rows[i];
+        row->hash = hash_key(row->key).hash;
+        prefetch_key(table_at(node, row->partition), row->hash);
+    }
+    if (request->count == 1) return;
+    const Row *end = request->rows + request->count;
+    for (const Row *row = request->rows; row < end; row++)
+        prefetch_entry(table_at(node, row->partition), row->hash);
+    for (const Row *row = request->rows; row < end; row++)
+        prefetch_block(table_at(node, row->partition), row->hash);
+}
+
+/* Append a state that was read from a block to a reply, as a msgpack bytes field. */
+static void put_state(Buffer *buffer, const StateView *view) {
+    size_t size = state_size(view);
+    put_bytes_head(buffer, size);
+    uint8_t *pos = reserve(buffer, size);
+    if (pos == NULL) return;
+    memcpy(pos, view->head, view->head_size);
+    memcpy(pos + view->head_size, view->rest, view->rest_size);
+    buffer->size += size;
+}
+
+/* Record the call id of the request whose reply was just appended to `node->reads`, and the first
+ * `count` of its keys, for whose changes the reply must wait. */
+bool record_read(Node *node, const Request *request, size_t count) {
+    ReadBatch *batch = node->read_keys;
+    if (batch == NULL) {
+        batch = node->read_keys = PyObject_New(ReadBatch, &ReadBatchType);
+        if (batch == NULL) return false;
+        batch->requests = NULL;
+        batch->count = batch->cap = 0;
+        batch->keys = (Buffer){NULL, 0, 0, false};
+    }
+    if (batch->count == batch->cap) {
+        size_t cap = 2 * batch->cap + 4;
+        ReadRequest *grown = PyMem_Realloc(batch->requests, cap * sizeof(ReadRequest));
+        if (grown == NULL) return PyErr_NoMemory() != NULL;
+        batch->requests = grown;
+        batch->cap = cap;
+    }
+    size_t size = 0;
+    for (size_t i = 0; i < count; i++) size += 4 + request->rows[i].key.size;
+    uint8_t *pos = reserve(&batch->keys, size);
+    if (batch->keys.failed) return PyErr_NoMemory() != NULL;
+    for (size_t i = 0; i < count; i++) {
+        Slice key = request->rows[i].key;
+        write_u32(pos, (uint32_t)key.size);
+        memcpy(pos + 4, key.ptr, key.size);
+        pos += 4 + key.size;
+    }
+    batch->keys.size += size;
+    batch->requests[batch->count++] = (ReadRequest){request->call, node->reads.size, count};
+    return true;
+}
+
+/* Decode `count` length-prefixed keys at `*pos` into a list, and advance `*pos` past them. */
+static PyObject *next_keys(const uint8_t **pos, size_t count) {
+    PyObject *keys = PyList_New((Py_ssize_t)count);
+    for (size_t i = 0; keys != NULL && i < count; i++) {
+        Slice key = {*pos + 4, read_u32(*pos)};
+        PyObject *object = to_bytes(key);
+        if (object == NULL) Py_CLEAR(keys);
+        else PyList_SET_ITEM(keys, (Py_ssize_t)i, object);
+        *pos = key.ptr + key.size;
+    }
+    return keys;
+}
+
+PyObject *build_read_list(PyObject *owner, int field) {
+    const ReadBatch *batch = (const ReadBatch *)owner;
+    const uint8_t *pos = batch->keys.ptr;
+    PyObject *list = PyList_New((Py_ssize_t)batch->count);
+    (void)field;
+    for (size_t i = 0; list != NULL && i < batch->count; i++) {
+        const ReadRequest *request = &batch->requests[i];
+        PyObject *keys = next_keys(&pos, request->keys), *item = NULL;
+        if (keys != NULL)
+            item = Py_BuildValue("KnN", (unsigned long long)request->call, (Py_ssize_t)request->end,
+                                 keys);
+        if (item == NULL) Py_CLEAR(list);
+        else PyList_SET_ITEM(list, (Py_ssize_t)i, item);
+    }
+    return list;
+}
+
+static void read_batch_dealloc(ReadBatch *batch) {
+    PyMem_Free(batch->requests);
+    PyMem_Free(batch->keys.ptr);
+    PyObject_Free(batch);
+}
+
+PyTypeObject ReadBatchType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "dynamo_ray.native._compiled.ReadBatch",
+    .tp_basicsize = sizeof(ReadBatch),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .tp_dealloc = (destructor)read_batch_dealloc,
+};
+
+/* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
+static int has_all_data(Node *node, uint32_t partition) {
+    enum { UNKNOWN, NO, YES };
+    uint8_t *cached = node->complete != NULL ? &node->complete[partition] : NULL;
+    if (cached != NULL && *cached != UNKNOWN) return *cached == YES;
+    PyObject *number = PyLong_FromUnsignedLong(partition);
+    if (number == NULL) return -1;
+    int is_owned = PySet_Contains(node->owned, number),
+        is_doubted = PySet_Contains(node->doubted, number);
+    Py_DECREF(number);
+    if (is_owned < 0 || is_doubted < 0) return -1;
+    int result = is_owned && !is_doubted;
+    if (cached != NULL) *cached = result ? YES : NO;
+    return result;
+}
+
+/* Clear the cache of `has_all_data` if the owned or doubted set has changed or is mutable. */
+void refresh_cache(Node *node) {
+    size_t partitions = (size_t)PyList_GET_SIZE(node->maps);
+    if (node->complete != NULL && node->cached_owned == node->owned &&
+        node->cached_doubted == node->doubted)
+        return;
+    PyMem_Free(node->complete);
+    node->complete = NULL;
+    Py_CLEAR(node->cached_owned);
+    Py_CLEAR(node->cached_doubted);
+    if (!PyFrozenSet_CheckExact(node->owned) || !PyFrozenSet_CheckExact(node->doubted)) return;
+    node->complete = PyMem_Calloc(partitions + 1, 1);
+    node->cached_owned = Py_NewRef(node->owned);
+    node->cached_doubted = Py_NewRef(node->doubted);
+}
+
+int fetch(Node *node, Request *request) {
+    Buffer *replies = &node->reads;
+    prefetch_rows(node, request);
+    size_t start = begin_reply(replies, 4, request, FETCHED), size = 0;
+    bool is_complete = true;
+    put_array(replies, request->count);
+    for (size_t i = 0; i < request->count; i++) {
+        uint32_t partition = request->rows[i].partition;
+        const Block *block = find_block(table_at(node, partition), row_key(&request->rows[i]));
+        StateView view;
+        if (block != NULL) {
+            read_state(block, &view);
+            size += state_size(&view);
+            if (size > node->limits.batch_bytes) return 0;
+            put_state(replies, &view);
+        } else {
+            put_bytes(replies, NULL, 0);
+        }
+        if (is_complete) {
+            int has_all = has_all_data(node, partition);
+            if (has_all < 0) return -1;
+            is_complete = has_all;
+        }
+    }
+    put_bool(replies, is_complete);
+    return end_reply(replies, start) && record_read(node, request, request->count) ? 1 : -1;
+}
+
+int fetch_exact(Node *node, Request *request) {
+    size_t start = begin_reply(&node->reads, 4, request, FETCHED_EXACT);
+    int rc = put_read_replies(node, request, &node->reads);
+    if (rc != 1) return rc;
+    return end_reply(&node->reads, start) && record_read(node, request, 0) ? 1 : -1;
+}

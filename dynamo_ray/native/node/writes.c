@@ -1,0 +1,246 @@
+/* A storage node's mints and merges, as in core/replica/replica.py. The functions that return an
+ * int return 1 if done, 0 if the slow path is needed, and -1 on error. */
+#include "versions/mints.h"
+#include "node/node.h"
+
+/* As in core/replica/unpersisted.py. */
+enum { COMBINE_BYTES = 16 * 1024 };
+
+/* What a node holds for a key. Do not copy the struct, because `state` may point into `view`. */
+typedef struct {
+    Block **entry;      /* NULL if the key is absent */
+    const State *state; /* NULL if the key is absent */
+    State parsed;
+    StateView view;
+} Held;
+
+/* Look a key up. Returns false if its state is not in canonical form. */
+static bool find_held(Node *node, const Row *row, Held *held) {
+    held->entry = find_entry(table_at(node, row->partition), row_key(row));
+    held->state = held->entry != NULL ? &held->parsed : NULL;
+    if (held->entry == NULL) return true;
+    read_state(*held->entry, &held->view);
+    return parse_stored_state(&held->parsed, &held->view);
+}
+
+/* Return the remembered dot of a put whose version this node has removed, or NULL. */
+static const Block *find_put(const Node *node, Key put_id) {
+    const Block *dot = find_block(node->young, put_id);
+    return dot != NULL ? dot : find_block(node->old, put_id);
+}
+
+/* Return the latest writer id of this incarnation in a state, or NULL. `state` may be NULL. */
+static const uint8_t *latest_own(const Node *node, const State *state) {
+    return state != NULL && node->may_mint ? own_writer(state, node->prefix) : NULL;
+}
+
+static bool is_same_writer(const uint8_t *a, const uint8_t *b) {
+    return a != NULL && b != NULL ? memcmp(a, b, WRITER_ID_SIZE) == 0 : a == b;
+}
+
+/* Return whether the slow path would combine the merge with an earlier change of this request,
+ * whose changes start at row `first`; see `Changes.merge`. */
+static bool would_be_combined(const Node *node, const Row *row, const Held *held, size_t first) {
+    if (held->state == NULL || held->state->size <= COMBINE_BYTES || node->merge.removed_count)
+        return false;
+    for (size_t i = first; i < node->changes->count; i++)
+        if (node->changes->rows[i].hash == row->hash) return true;
+    return false;
+}
+
+/* Prepare a request's changes, and prefetch what they will read. Returns false on error. */
+static bool begin_changes(Node *node, Request *request) {
+    size_t bytes = 0;
+    for (size_t i = 0; i < request->count; i++) bytes += PAYLOAD_AT + request->rows[i].value.size;
+    if (node->changes == NULL && (node->changes = new_changes()) == NULL) return false;
+    if (!reserve_change_rows(node->changes, request->count)) return false;
+    prefetch_rows(node, request);
+    return reserve_or_raise(&node->changes->records, bytes) != NULL;
+}
+
+/* Hash the put id of each key's state, and prefetch the index cell in which it will be remembered
+ * if the state is replaced. */
+static void prefetch_put_ids(Node *node, Request *request) {
+    for (Row *row = request->rows; row < request->rows + request->count; row++) {
+        const Block *block = find_block(table_at(node, row->partition), row_key(row));
+        Slice id = block != NULL ? block_put_id(block) : (Slice){NULL, 0};
+        row->held = id.ptr != NULL ? block : NULL;
+        if (row->held == NULL) continue;
+        row->held_put_hash = hash_key(id).hash;
+        prefetch_key(node->young, row->held_put_hash);
+    }
+}
+
+static bool record_write(Node *node, const Request *request) {
+    if (node->write_calls == NULL && (node->write_calls = PyList_New(0)) == NULL) return false;
+    PyObject *call = PyLong_FromUnsignedLongLong(request->call);
+    bool ok = call != NULL && PyList_Append(node->write_calls, call) == 0;
+    Py_XDECREF(call);
+    return ok;
+}
+
+/* ---- Mint */
+
+/* Compute the stored put id of each row. Returns NULL on error. */
+static const StoredId *stored_ids(Node *node, const Request *request) {
+    uint8_t digests[HASH_LANES][PUT_ID_SIZE];
+    StoredId *ids = (StoredId *)reserve_or_raise(&node->stored_ids, request->count * sizeof *ids);
+    for (size_t i = 0; ids != NULL && i < request->count; i++) {
+        if (i % HASH_LANES == 0)
+            hash_put_ids(digests, &request->rows[i], Py_MIN(request->count - i, HASH_LANES));
+        memcpy(ids[i].id, digests[i % HASH_LANES], PUT_ID_SIZE);
+        ids[i].hash = hash_key((Slice){ids[i].id, PUT_ID_SIZE}).hash;
+        prefetch_key(node->young, ids[i].hash);
+        prefetch_key(node->old, ids[i].hash);
+    }
+    return ids;
+}
+
+/* Rule known-outcomes: return whether this node has seen the put before. */
+static bool is_retry(const Node *node, const State *held, const StoredId *put) {
+    if (find_put(node, (Key){{put->id, PUT_ID_SIZE}, put->hash}) != NULL) return true;
+    return held != NULL && (has_version_of(held, put->id) || has_mark(held, put->id));
+}
+
+/* Rule new-lives: choose a version's dot, as core/replica/dot_allocator.py does. */
+static int choose_dot(Node *node, const Row *row, const State *held, NewVersion *version) {
+    if (PySet_GET_SIZE(node->ended)) {
+        PyObject *key = to_bytes(row->key);
+        int has_ended = key == NULL ? -1 : PySet_Contains(node->ended, key);
+        Py_XDECREF(key);
+        if (has_ended) return has_ended < 0 ? -1 : 0;
+    }
+    const uint8_t *own = latest_own(node, held);
+    memcpy(version->writer, node->prefix, PREFIX_SIZE);
+    write_u64(version->writer + PREFIX_SIZE,
+              own != NULL ? read_u64(own + PREFIX_SIZE) : ++*last_key_epoch(node));
+    version->counter = own != NULL ? counter_of(own) + 1 : 1;
+    return 1;
+}
+
+/* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
+ * is not a valid clock. */
+static bool find_replaced(const Row *row, const State *held, State *replaced) {
+    if (row->context.ptr != NULL)
+        return parse_state(replaced, row->context) && replaced->version_count == 0;
+    *replaced = held != NULL ? *held : state_of((Slice){EMPTY_CLOCK, CLOCK_AT});
+    return true;
+}
+
+static bool may_have_too_many_siblings(const Node *node) {
+    const Merge *merge = &node->merge;
+    return merge->kept_count > 1 &&
+           (merge->kept_count > node->limits.siblings || merge->size > node->limits.sibling_bytes);
+}
+
+/* Mint one key, and append its delta to the reply. The request's changes start at row `first`. */
+static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first) {
+    Held held;
+    State replaced;
+    NewVersion version = {.wall_ms = node->wall_ms, .stored_id = id->id, .put = row};
+    if (!find_held(node, row, &held) || is_retry(node, held.state, id)) return 0;
+    if (!find_replaced(row, held.state, &replaced)) return 0;
+    int rc = choose_dot(node, row, held.state, &version);
+    if (rc != 1) return rc;
+    if (!write_delta(&node->delta, &version, &replaced)) return -1;
+    Slice encoded = {node->delta.ptr, node->delta.size};
+    State delta = state_of(encoded);
+    if ((rc = merge_states(&node->merge, held.state, &delta)) != 1) return rc;
+    /* The context may contain a later key epoch of this node; see `DotAllocator.on_minted`. */
+    if (!is_same_writer(latest_own(node, &node->merge.clock), version.writer)) return 0;
+    if (node->merge.result == EQUALS_HELD || may_have_too_many_siblings(node)) return 0;
+    if (would_be_combined(node, row, &held, first)) return 0;
+    put_bytes(&node->writes, encoded.ptr, encoded.size);
+    return apply_merge(node, row, held.entry, encoded, (Slice){NULL, 0});
+}
+
+int mint(Node *node, Request *request) {
+    const StoredId *ids = begin_changes(node, request) ? stored_ids(node, request) : NULL;
+    if (ids == NULL) return -1;
+    prefetch_put_ids(node, request);
+    size_t first = node->changes->count, start = begin_reply(&node->writes, 5, request, MINTED);
+    put_array(&node->writes, request->count);
+    for (size_t i = 0; i < request->count; i++) {
+        int rc = mint_row(node, &request->rows[i], &ids[i], first);
+        if (rc != 1) return rc;
+    }
+    put_array(&node->writes, 0); /* no contexts: each is the clock of its delta */
+    put_array(&node->writes, 0); /* no error codes: all keys succeeded */
+    return end_reply(&node->writes, start) && record_write(node, request) ? 1 : -1;
+}
+
+/* ---- Merge */
+
+/* Rule one-event: return whether `incoming` may have a second version of a put that was overwritten
+ * here; see `Replica._already_replaced`. The two states have just been merged. */
+static bool may_repeat_put(const Node *node, const State *incoming) {
+    const Merge *merge = &node->merge;
+    Version only = first_version(incoming);
+    /* A single version that replaces another put is never hidden, which saves most lookups. */
+    if (incoming->version_count == 1 && merge->removed_count &&
+        !is_of_put(&merge->removed[0], put_id_of(&only)))
+        return false;
+    FOR_EACH_VERSION(version, incoming) {
+        const Block *remembered =
+            find_put(node, hash_key((Slice){put_id_of(&version), PUT_ID_SIZE}));
+        uint8_t dot[DOT_SIZE];
+        StateView view;
+        if (remembered == NULL) continue;
+        read_state(remembered, &view);
+        copy_dot(dot, &version);
+        if (!state_equals(&view, (Slice){dot, DOT_SIZE})) return true;
+    }
+    return false;
+}
+
+/* Handle a state that changes nothing. Only the slow path logs a new hint for such a state. */
+static int keep_held(const Node *node, const Row *row, Slice hint_for) {
+    PyObject *hints;
+    if (hint_for.size == 0) return 1;
+    int rc = find_hints(node, row->key, &hints);
+    return rc != 1 ? rc : has_hint_for(hints, hint_for);
+}
+
+/* Merge one key. The request's changes start at row `first`. */
+static int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
+    Held held;
+    State incoming;
+    if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
+    if (held.state != NULL && state_equals(&held.view, row->value))
+        return keep_held(node, row, hint_for);
+    int rc = merge_states(&node->merge, held.state, &incoming);
+    if (rc != 1) return rc;
+    if (held.state != NULL && may_repeat_put(node, &incoming)) return 0;
+    if (node->merge.result == EQUALS_HELD) return keep_held(node, row, hint_for);
+    /* Rule new-lives: a writer id of this node may have come back; see `DotAllocator.watch`. */
+    if (!is_same_writer(latest_own(node, &node->merge.clock), latest_own(node, held.state)))
+        return 0;
+    if (would_be_combined(node, row, &held, first)) return 0;
+    return apply_merge(node, row, held.entry, row->value, hint_for);
+}
+
+/* Write the reply to a merge whose changes start at row `first`. Returns false on error. */
+static bool reply_merge(Node *node, const Request *request, size_t first) {
+    bool has_changed = node->changes->count > first;
+    Buffer *replies = has_changed ? &node->writes : &node->reads;
+    if (!end_reply(replies, begin_reply(replies, 2, request, MERGED))) return false;
+    return has_changed ? record_write(node, request) : record_read(node, request, request->count);
+}
+
+static bool has_room_for_hints(const Node *node, const Request *request) {
+    int64_t size = 0;
+    for (size_t i = 0; i < request->count; i++) size += (int64_t)request->rows[i].value.size;
+    return size <= node->hint_room;
+}
+
+int merge(Node *node, Request *request) {
+    if (request->hint_for.size && !has_room_for_hints(node, request)) return 0;
+    if (!begin_changes(node, request)) return -1;
+    prefetch_put_ids(node, request);
+    size_t first = node->changes->count;
+    for (size_t i = 0; i < request->count; i++) {
+        int rc = merge_row(node, &request->rows[i], request->hint_for, first);
+        if (rc != 1) return rc;
+    }
+    return reply_merge(node, request, first) ? 1 : -1;
+}

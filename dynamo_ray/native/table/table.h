@@ -1,0 +1,72 @@
+/* A hash table for one partition's keys and states, in a third of the memory of a dict.
+ *
+ * Each entry is a block (block.h). The arrays `blocks` and `hashes` are in insertion order, and an
+ * index into them is called `idx`. Removing a key leaves NULL in `blocks`. The array `index` maps
+ * hashes to positions, and is at most three quarters full. mapping.c has the Python interface. */
+#pragma once
+
+#include "table/block.h"
+
+typedef struct {
+    PyObject_HEAD
+    uint32_t *index, *hashes;
+    Block **blocks;
+    uint32_t count, used, cap;     /* keys; positions in use, including gaps; allocated positions */
+    uint32_t compactions;          /* counts compactions, so that iterators can detect them */
+    uint32_t tombstones, expiring; /* keys without a value; keys whose values all have an expiry */
+    uint8_t bits;                  /* the index has 1 << bits cells, or none if `bits` is 0 */
+    size_t content, memory;        /* total size of keys and states; memory used by blocks */
+    struct Run **runs;             /* the sorted index for range queries (order.h) */
+    uint32_t run_count, run_cap;
+    uint32_t sorted_end; /* all positions below this one are in the sorted index */
+} Table;
+
+extern PyTypeObject TableType;
+
+/* A key together with its hash, so that several lookups can share one hash computation. */
+typedef struct {
+    Slice bytes;
+    uint32_t hash;
+} Key;
+
+Key hash_key(Slice bytes);
+
+/* Prefetch the index cell of a key that will be looked up soon. */
+static inline void prefetch_key(const Table *table, uint32_t hash) {
+    if (table->bits) __builtin_prefetch(&table->index[hash & (((uint32_t)1 << table->bits) - 1)]);
+}
+
+/* The further steps of a lookup: prefetch the entry that probably is the key's, then its block. */
+void prefetch_entry(const Table *table, uint32_t hash);
+void prefetch_block(const Table *table, uint32_t hash);
+
+/* Return a pointer to the key's entry in `blocks`, or NULL. Valid until the table changes. */
+Block **find_entry(const Table *table, Key key);
+
+/* Return the key's block, or NULL. The pointer is valid until the table changes. */
+static inline Block *find_block(const Table *table, Key key) {
+    Block **entry = find_entry(table, key);
+    return entry != NULL ? *entry : NULL;
+}
+
+/* Replace a block by another one with the same key. Returns the old one. */
+Block *replace_block(Table *table, Block **entry, Block *block);
+
+/* Add a block for a new key. If out of memory, set an exception and return false. */
+bool add_block(Table *table, Key key, Block *block);
+
+/* Add or replace the key's block, and store the old block or NULL in `*before`. If out of memory,
+ * set an exception, change nothing and return false. Replacing a block never fails. */
+bool put_block(Table *table, Key key, Block *block, Block **before);
+
+/* Remove and return the key's block, or return NULL if the key is absent. Never fails. */
+Block *remove_block(Table *table, Key key);
+
+/* Remove all keys, and free all memory. */
+void clear_table(Table *table);
+
+/* Return the first block at or after `*idx` and advance `*idx` to it, or NULL at the end. */
+Block *next_block(const Table *table, uint32_t *idx);
+
+/* Return the bytes of memory that a table uses, including its blocks. */
+size_t table_memory(const Table *table);
