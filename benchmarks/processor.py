@@ -35,7 +35,7 @@ from dynamo_ray.wire.encryption import ENVIRONMENT as ENCRYPT
 ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 IDLE_S = 0.5
 # The two clusters to compare, and the environment variables to start each with.
-LANES = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
+IMPLEMENTATIONS = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
 Arms = dict[str, dict[str, str]]
 
 
@@ -145,7 +145,7 @@ def main() -> None:
     parser.add_argument("--encryption", action="store_true", help="measure the cost of TLS")
     options = parser.parse_args()
     with encryption() if options.encryption else nullcontext() as how:
-        arms = {"in the clear": {ENCRYPT: ""}, "by TLS": {ENCRYPT: how}} if how else LANES
+        arms = {"in the clear": {ENCRYPT: ""}, "by TLS": {ENCRYPT: how}} if how else IMPLEMENTATIONS
         taken = uvloop.run(compare(arms, options.keys, options.rounds))
     print("CPU time in µs: nodes + client and coordinator = sum")
     print("\n".join(told(taken)))

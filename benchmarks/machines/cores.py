@@ -136,7 +136,7 @@ class Core(Process):
         self._must_flush = self._is_awake = False
         self._free_at = 0.0
         if role in (NODE, COORDINATOR):
-            self.use_leases()
+            self.use_inline_serving()
 
     def wake(self) -> None:
         if not self._is_awake and not self.is_suspended:
@@ -191,7 +191,8 @@ class Core(Process):
         if meter:
             self.world.now += meter.cost_s(self.role, work, size)
             self.world.now += meter.prices.receive_s if read_bytes else 0.0
-        # A coordinator's lease writes only after it has read all sockets (native/poller.c).
+        # A coordinator's inline server writes only after it has read all sockets
+        # (native/loop/poller.c).
         if self._output and (self._must_flush or self.role != COORDINATOR):
             self._flush(meter)
 

@@ -51,7 +51,8 @@ class CoreStream(Stream):
             self.process.send(self, bytes(data))
 
     def write_some(self, data: bytes) -> int:
-        # A real lease calls no Python here, so make as few calls as possible, which are charged.
+        # A real inline server calls no Python here, so make as few calls as possible, which are
+        # charged.
         if not self._is_closing:
             self.process.written += [(self, data)]
         return len(data)
@@ -85,8 +86,8 @@ class CoreStream(Stream):
         is_open = self._is_reading and not self._is_closing and self._protocol is not None
         if is_open and unread and type(unread[-1]) is bytes:
             # Skip the simulator's bookkeeping, for which the process would be charged.
-            if self.link is None and self.process.is_leased:
-                self.process.end_lease()
+            if self.inline is None and self.process.is_serving_inline:
+                self.process.end_inline_serving()
             self._receive(unread.popleft())
         else:
             self._read()

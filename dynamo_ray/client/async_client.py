@@ -138,10 +138,10 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         in_flight = self._in_flight
         in_flight.count += 1  # quicker than `with`
         try:
-            state, seal, degraded = await (future or gets.one(row, options, in_flight))
+            state, mac, degraded = await (future or gets.one(row, options, in_flight))
         finally:
             in_flight.end()
-        found: Found[V] = Found(state, seal, degraded, self._resolver)
+        found: Found[V] = Found(state, mac, degraded, self._resolver)
         return found if self._coding is BYTES else self._coding.result(key, found)
 
     async def put(

@@ -192,7 +192,7 @@ class DecodedFound(Found[Any]):
     __slots__ = ("_coding", "_key", "_raw", "_value")
 
     def __init__(self, raw: Found, key: Key, coding: ObjectCoding) -> None:
-        super().__init__(raw._state, raw._seal, raw.degraded, raw._resolver)
+        super().__init__(raw._state, raw._mac, raw.degraded, raw._resolver)
         self._raw, self._key, self._coding = raw, key, coding
         self._value: Any = None
 

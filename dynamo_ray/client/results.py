@@ -77,19 +77,19 @@ class ExactWritten(NamedTuple):
 
 
 class PyFoundBase:
-    """The pure-Python base class of `Found`, used if the C version (native/kept.c) is missing."""
+    """The pure-Python base class of `Found`, used in place of native/client/results.c."""
 
-    __slots__ = ("_resolver", "_seal", "_state", "degraded")
+    __slots__ = ("_mac", "_resolver", "_state", "degraded")
 
     def __init__(
         self,
         state: bytes | None,
-        seal: bytes,
+        mac: bytes,
         degraded: bool,
         resolver: Resolver[Any] | None = None,
     ) -> None:
         self._state = state
-        self._seal = seal
+        self._mac = mac
         self._resolver = resolver
         self.degraded = degraded
 
@@ -97,11 +97,11 @@ class PyFoundBase:
     def all_of(
         cls,
         states: Sequence[bytes | None],
-        seals: Sequence[bytes],
+        macs: Sequence[bytes],
         flags: Sequence[bool],
         resolver: Resolver | None,
     ) -> list[Self]:
-        return [cls(*row, resolver) for row in zip(states, seals, flags, strict=True)]
+        return [cls(*row, resolver) for row in zip(states, macs, flags, strict=True)]
 
     @property
     def value(self) -> Any:
@@ -123,12 +123,12 @@ class PyFoundBase:
 
 _written_of: Any = getattr(module(), "written_of", None)
 if TYPE_CHECKING:
-    Kept = PyFoundBase
+    FoundBase = PyFoundBase
 else:
-    Kept = getattr(module(), "Kept", PyFoundBase)
+    FoundBase = getattr(module(), "FoundBase", PyFoundBase)
 
 
-class Found(Kept, Generic[V_co]):
+class Found(FoundBase, Generic[V_co]):
     """The result of a get. It is false if the key does not exist.
 
     - `value`: the key's value, or None if the key does not exist.
@@ -199,16 +199,16 @@ class Found(Kept, Generic[V_co]):
     def context(self) -> bytes:
         """An opaque token for this read. A put with it replaces only the values that were read."""
         state = self._state
-        return self._seal + (EMPTY_CLOCK if state is None else clock_of(state))
+        return self._mac + (EMPTY_CLOCK if state is None else clock_of(state))
 
     def resolved(self, resolver: Resolver[Any] | None) -> V_co | None:
         """Return the key's value, merging siblings with `resolver` instead of the client's."""
         chosen = resolver_of(resolver) or self._resolver
-        found: Found[V_co] = Found(self._state, self._seal, self.degraded, chosen)
+        found: Found[V_co] = Found(self._state, self._mac, self.degraded, chosen)
         return found.value
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._state, self._seal, self.degraded, self._resolver)
+        return type(self), (self._state, self._mac, self.degraded, self._resolver)
 
     def __repr__(self) -> str:
         return f"Found({self._shown()}{', degraded' if self.degraded else ''})"

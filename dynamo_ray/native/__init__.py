@@ -48,7 +48,7 @@ def advice() -> list[str]:
 
 
 def has_poller() -> bool:
-    """Return whether an event loop can serve requests in C while it waits (poller.c)."""
+    """Return whether an event loop can serve requests in C while it waits (loop/poller.c)."""
     return hasattr(module(), "Poller")
 
 
@@ -97,7 +97,7 @@ def keys_of(states: dict[bytes, bytes]) -> Sequence[bytes]:
 
 
 class CompiledNode:
-    """Wraps a storage node's fast path (node.c), which works directly on the node's data.
+    """Wraps a storage node's fast path (node/node.c), which works directly on the node's data.
 
     Requests are served in batches: call `begin`, then `take` once for each request, and then `end`.
     """
@@ -216,12 +216,12 @@ class CompiledHasher(Hasher):
 
 
 def compiled_coordinator(routing: RoutingContext) -> Any:
-    """Create a coordinator's fast path (front.c), or return None without the C extension."""
+    """Create a coordinator's fast path, or return None without the C extension."""
     compiled = module()
     if compiled is None:
         return None
     settings, limits = routing.settings, routing.settings.limits
-    return compiled.Front(
+    return compiled.Coordinator(
         *routing.contexts.signing_params,
         limits.key_bytes,
         limits.value_bytes,

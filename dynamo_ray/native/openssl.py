@@ -1,4 +1,4 @@
-"""Gives the C code access to the OpenSSL that Python's `ssl` has loaded (openssl.h).
+"""Gives the C code access to the OpenSSL that Python's `ssl` has loaded (loop/openssl.h).
 
 That is impossible if `_ssl` is built into the Python executable, or does not export OpenSSL.
 """
@@ -14,7 +14,7 @@ from dynamo_ray.native import module
 
 
 def native_cipher(tls: ssl.SSLObject) -> Any:
-    """Return the cipher in C (cipher.c) for a TLS connection, or None if there is none."""
+    """Return the cipher in C (loop/cipher.c) for a TLS connection, or None if there is none."""
     compiled = module()
     if compiled is None or not _load_openssl(compiled):
         return None

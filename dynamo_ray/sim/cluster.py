@@ -304,7 +304,7 @@ class SimCluster:
                 host.witness.check_request(stream.other.host, frame.kind, frame.fields)
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
 
-    def on_leased_input(self, stream: WatchedStream, chunk: bytes) -> None:
+    def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
         host = self.members.get(stream.host)
         if isinstance(host, NodeHost):
             host.witness.mints_in_chunk = mints_in(chunk)

@@ -64,8 +64,8 @@ class Host:
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
         process.monotonic_offset_s, process.wall_offset_s = self.clock_s, self.skew_s
-        if self.cluster.plan.leases:
-            process.use_leases()
+        if self.cluster.plan.inline_serving:
+            process.use_inline_serving()
         self.server, self.is_closing = None, False
         self.world.start(process, self._open(process))
 
@@ -130,7 +130,7 @@ class Host:
         before = self.world.current
         self.world.enter(self.process)
         try:
-            self.process.end_lease()
+            self.process.end_inline_serving()
             return action(*args)
         finally:
             self.world.enter(before)

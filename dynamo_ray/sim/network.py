@@ -55,8 +55,8 @@ class Watcher(Protocol):
     def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         """Called when a process reads a message, before it handles the message."""
 
-    def on_leased_input(self, stream: WatchedStream, chunk: bytes) -> None:
-        """Called before a process passes a chunk of input to its lease."""
+    def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
+        """Called before a process passes a chunk of input to its inline server."""
 
 
 class WatchedNetwork(Network):
@@ -105,8 +105,8 @@ class WatchedStream(Stream):
                 self._network.watcher.on_sent(self, frame)
 
     def _receive(self, chunk: bytes) -> None:
-        if self.link is not None:
-            self._network.watcher.on_leased_input(self, chunk)
+        if self.inline is not None:
+            self._network.watcher.on_inline_input(self, chunk)
         super()._receive(chunk)
 
     def _on_read(self, size: int) -> None:

@@ -71,8 +71,8 @@ class Plan:
     real_storage: bool = False
     """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
-    leases: bool = False
-    """If True, the fast path also serves requests between callbacks (native/lease.h)."""
+    inline_serving: bool = False
+    """If True, C code also serves requests between callbacks (native/loop/inline_server.h)."""
     embedded: int = 0
     """How many clients of each type (ordinary, exact, prefix) coordinate their own requests."""
     hint_bytes: int = 1024 * 1024 * 1024
@@ -171,7 +171,7 @@ class Plan:
 def draw_plan(world: World) -> Plan:
     plan = _random_base_plan(world.stream("settings"))
     plan = replace(plan, native=world.stream("lane").random() < 0.5)
-    plan = replace(plan, leases=plan.native and world.stream("leases").random() < 0.7)
+    plan = replace(plan, inline_serving=plan.native and world.stream("leases").random() < 0.7)
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
         plan = with_exact_keys(plan, exact)

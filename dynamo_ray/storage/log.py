@@ -56,8 +56,8 @@ class LogEnd(NamedTuple):
     position: int = 0
 
 
-class LogLoan(NamedTuple):
-    """The terms on which C code appends frames to the log (native/node_lease.c).
+class BorrowedLog(NamedTuple):
+    """The state that C code needs to append frames to the log (native/node/inline.c).
 
     It must stop once the segment has `max_size` bytes, or it has logged `max_changes` changes.
     """
@@ -168,12 +168,12 @@ class Log:
             return self._write(iter([(columns.partitions, encode_columns(columns))]), kind)
         return self._write(payloads(columns), kind)
 
-    def lend(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+    def lend(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
         """Return the terms on which C code may append, or None. `take_back` must follow."""
         if self.starts_segment:
             return None
         handle = self._disk.appending(self._path) if type(self._disk) is RealDisk else None
-        return LogLoan(
+        return BorrowedLog(
             -1 if handle is None else handle.fd,
             handle or self._try_append,
             self._seed,

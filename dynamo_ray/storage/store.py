@@ -36,7 +36,7 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
-from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, LogEnd, LogLoan
+from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
@@ -245,7 +245,7 @@ class Store:
             self._give_up(error)
             raise
 
-    def lend_log(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+    def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
         """Return the terms on which C code may append to the log, or None if it may not."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None

@@ -35,12 +35,13 @@ _INTERNET = (socket.AF_INET, socket.AF_INET6)
 _ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
 
-# Ends a loan to other threads. Returns their unprocessed input, and whether the socket is closed.
+# Takes the socket back from other threads. Returns their unprocessed input, and whether the socket
+# is closed.
 GiveBack = Callable[[], tuple[bytes, bool]]
 
 
-class Loan(NamedTuple):
-    """The state that C code needs to use a connection's socket (native/loan.h)."""
+class BorrowedSocket(NamedTuple):
+    """The state that C code needs to use a connection's socket (native/loop/socket.h)."""
 
     fd: int
     last_call: int
@@ -52,7 +53,8 @@ class Loan(NamedTuple):
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If it has a method `bind(link)`, leases (native/lease.h) pass input to the fast path directly.
+    If it has a method `bind(inline connection)`, inline serving (native/loop/inline_server.h) pass
+    input to the fast path directly.
     """
 
     in_order: bool
@@ -101,7 +103,7 @@ class Connection(asyncio.Protocol):
         self.callback_faults = 0
         self.on_close = on_close
         self.on_pinged: Callable[[Connection], None] = ignore  # called when the other side pings
-        self.link: Any = None  # set if the event loop can serve this connection in C
+        self.inline: Any = None  # set if the event loop can serve this connection in C
         self._interceptor: FrameInterceptor | None = None
         self._accepting = self.welcome is None
         self._parity = 0 if self._accepting else 1
@@ -147,10 +149,10 @@ class Connection(asyncio.Protocol):
     @interceptor.setter
     def interceptor(self, interceptor: FrameInterceptor | None) -> None:
         self._interceptor = interceptor
-        if self.link is not None:
-            self.link.bind(None, None, -1)
+        if self.inline is not None:
+            self.inline.bind(None, None, -1)
             if interceptor is not None and hasattr(interceptor, "bind"):
-                interceptor.bind(self.link)
+                interceptor.bind(self.inline)
 
     @property
     def max_frame_bytes(self) -> int:
@@ -308,8 +310,8 @@ class Connection(asyncio.Protocol):
         if calls.limit(call, self._clock() + timeout_s):
             self._set_timer(timeout_s)
 
-    def lend(self) -> Loan | None:
-        """Return the terms on which C code may read and write the socket, or None if it may not.
+    def lend(self) -> BorrowedSocket | None:
+        """Hand the socket and its state to the C code. Return None if the connection is busy.
 
         The connection must not be used until `take_back` has been called.
         """
@@ -319,10 +321,12 @@ class Connection(asyncio.Protocol):
             return None
         if self._transport.get_write_buffer_size() or len(self._waiting) >= self._max_in_flight:
             return None
-        return Loan(self._fd, self._calls.last, self.remote_ms, self.heard_at, self._cipher)
+        return BorrowedSocket(
+            self._fd, self._calls.last, self.remote_ms, self.heard_at, self._cipher
+        )
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """End a loan: record the borrower's calls and reads, and send what it could not send."""
+        """Take the socket back from C code: record its calls and reads, and send what it left."""
         self._calls.last = self._calls.sent = last_call
         if chunks:
             self.chunks += chunks
@@ -427,13 +431,13 @@ class Connection(asyncio.Protocol):
         if isinstance(transport, TlsTransport):
             self._cipher, self._write_unsent = transport.cipher, transport.write_records
             self._write = self._write_pieces
-        if (open_link := getattr(self._loop, "open_link", None)) is not None:
-            self.link = open_link(self, transport)
-            self.interceptor = self._interceptor  # binds it to the link
+        if (open_inline := getattr(self._loop, "open_inline", None)) is not None:
+            self.inline = open_inline(self, transport)
+            self.interceptor = self._interceptor  # binds it to the inline connection
         if (plain := transport.get_extra_info("socket")) is not None:
             self._fd = plain.fileno()
-        elif self.link is not None:
-            self._fd = -1  # the link of a simulated connection needs no socket
+        elif self.inline is not None:
+            self._fd = -1  # the inline connection of a simulated connection needs no socket
 
     def data_received(self, chunk: bytes) -> None:
         flusher = self._flusher
@@ -627,8 +631,8 @@ class Connection(asyncio.Protocol):
         if self.closed_by is not None:
             return
         self.closed_by = reason
-        if self.link is not None:
-            self._loop.close_link(self.link, self._fd)  # type: ignore[attr-defined]
+        if self.inline is not None:
+            self._loop.close_inline(self.inline, self._fd)  # type: ignore[attr-defined]
         self._out, self._out_bytes = [], 0
         self._pings.clear()
         for timer in (self._timer, self._stall):

@@ -1,7 +1,8 @@
 """The event loop of members: asyncio's own loop, with a selector that serves requests in C.
 
 While the loop waits, the selector reads, handles and answers simple requests without running Python
-(native/lease.h). It returns to asyncio for timers, other sockets and all other messages.
+(native/loop/inline_server.h). It returns to asyncio for timers, other sockets and all other
+messages.
 """
 
 from __future__ import annotations
@@ -26,44 +27,48 @@ OnWait = Callable[[], Callable[[], None] | None]
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return the fastest event loop for a member on this system."""
-    # gevent and eventlet replace the selector and the sockets on which the leasing loop is built.
-    return LeasingLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
+    # gevent and eventlet replace the selector and the sockets on which the InlineLoop is built.
+    return InlineLoop() if has_poller() and not green.is_patched() else uvloop.new_event_loop()
 
 
-class LeasingLoop(asyncio.SelectorEventLoop):
+class InlineLoop(asyncio.SelectorEventLoop):
     """An event loop that lends its members to C code while it waits."""
 
     def __init__(self) -> None:
-        self.lease = module().Lease()
-        self._links: dict[int, Any] = {}
-        self._waits = _Selector(self.lease, self._links, self._on_error)
+        self.inline_server = module().InlineServer()
+        self._connections: dict[int, Any] = {}
+        self._waits = _Selector(self.inline_server, self._connections, self._on_error)
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
         """Call `on_wait` whenever the loop is about to wait, and its result when the wait ends."""
         self._waits.on_wait = on_wait
 
-    def admit_guests(self, local: Any, links: tuple[Any, ...], has_calls: bool) -> bool:
-        """Open the lease to other threads (native/guest.h), and return whether that worked.
+    def admit_callers(self, local: Any, connections: tuple[Any, ...], has_calls: bool) -> bool:
+        """Let other threads use the inline server, and return whether that worked.
 
         Only `on_wait` may call this.
         """
-        return bool(self.lease.admit_guests(self._waits.epoll, local, links, has_calls))
+        return bool(
+            self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
+        )
 
-    def open_link(self, connection: Connection, transport: asyncio.Transport) -> Any:
-        """Register a connection's socket with the selector, and return its link."""
-        link = module().Link(self.lease, connection, None, getattr(transport, "cipher", None))
-        self._links[transport.get_extra_info("socket").fileno()] = link
-        return link
+    def open_inline(self, connection: Connection, transport: asyncio.Transport) -> Any:
+        """Register a connection's socket with the selector, and return its inline connection."""
+        inline = module().InlineConnection(
+            self.inline_server, connection, None, getattr(transport, "cipher", None)
+        )
+        self._connections[transport.get_extra_info("socket").fileno()] = inline
+        return inline
 
-    def local_link(self, connection: object) -> Any:
-        """Return a link for guests, whose `connection` to the coordinator has no socket."""
-        return module().Link(self.lease, connection)
+    def local_inline(self, connection: object) -> Any:
+        """Wrap the `connection` of caller threads to their coordinator, which has no socket."""
+        return module().InlineConnection(self.inline_server, connection)
 
-    def close_link(self, link: Any, fd: int) -> None:
-        link.is_closed = True
-        if self._links.get(fd) is link:
-            del self._links[fd]
+    def close_inline(self, inline: Any, fd: int) -> None:
+        inline.is_closed = True
+        if self._connections.get(fd) is inline:
+            del self._connections[fd]
 
     def _on_error(self, connection: Connection | None, error: BaseException) -> None:
         # This is what a transport does if its protocol raises.
@@ -80,19 +85,19 @@ class LeasingLoop(asyncio.SelectorEventLoop):
 class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     _fd_to_key: dict[int, selectors.SelectorKey]
 
-    def __init__(self, lease: Any, links: dict[int, Any], on_error: OnError) -> None:
+    def __init__(self, inline_server: Any, connections: dict[int, Any], on_error: OnError) -> None:
         super().__init__()
         self.epoll: int = self.fileno()
         self.on_wait: OnWait | None = None
-        self._lease, self._on_error = lease, on_error
-        self._wait = module().Poller(self.epoll, lease, links, on_error).wait
+        self._inline_server, self._on_error = inline_server, on_error
+        self._wait = module().Poller(self.epoll, inline_server, connections, on_error).wait
         self._has_events = select.poll()
         self._has_events.register(self.epoll, select.POLLIN)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if self.on_wait is not None and timeout != 0:
             try:
-                timeout = self._wait_with_guests(self.on_wait, timeout)
+                timeout = self._wait_with_callers(self.on_wait, timeout)
             except Exception as error:
                 self._on_error(None, error)
                 timeout = 0
@@ -103,8 +108,8 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
                 ready.append((key, events & key.events))
         return ready
 
-    def _wait_with_guests(self, on_wait: OnWait, timeout: float | None) -> float | None:
-        """Wait for an event without handling it, if guests were admitted. Return the time left."""
+    def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
+        """Let caller threads serve their requests until an event arrives. Return the time left."""
         try:
             take_back = on_wait()
             if take_back is None:
@@ -115,4 +120,4 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
                 take_back()
             return 0
         finally:
-            self._lease.end()
+            self._inline_server.end()

@@ -13,7 +13,7 @@ from benchmarks.alone import Alone, load
 from benchmarks.workloads import Keyspace
 from dynamo_ray.native import ENVIRONMENT, module
 
-lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+needs_fast_path = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 
 
 @pytest.mark.parametrize("kind", storage.KINDS)
@@ -29,7 +29,9 @@ def test_generated_directory_has_all_keys_in_expected_files(tmp_path: Path, kind
     store._disk.close()
 
 
-@pytest.mark.parametrize(("native", "most"), [("0", 300), pytest.param("1", 100, marks=lane)])
+@pytest.mark.parametrize(
+    ("native", "most"), [("0", 300), pytest.param("1", 100, marks=needs_fast_path)]
+)
 def test_memory_overhead_per_key_is_below_target(
     monkeypatch: pytest.MonkeyPatch, native: str, most: int
 ) -> None:

@@ -78,7 +78,7 @@ def greenlets():
     import dynamo_ray
     from dynamo_ray.cluster.connecting import run_in_thread
     from dynamo_ray.process import green, subprocesses
-    from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
+    from dynamo_ray.wire.event_loop import InlineLoop, new_event_loop
 
     patch("after import")
     if LIBRARY == "gevent" and WHEN != "after connect":  # or two threads may create the first hub
@@ -141,7 +141,7 @@ def greenlets():
 
     assert run_in_thread(look_up()) == b"found\n"
     # A coordinator in this process needs another event loop than the members' usual one.
-    assert not isinstance(new_event_loop(), LeasingLoop)
+    assert not isinstance(new_event_loop(), InlineLoop)
     client.close()
     use(connect(timeout_s=20))  # stays open until the exit
 

@@ -216,12 +216,12 @@ def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
 
     async def scenario() -> None:
         client = AsyncClient(ScriptedSession(answer))  # type: ignore[arg-type]
-        lane = client._shared.exact_gets if is_exact else client._shared.gets
+        batcher = client._shared.exact_gets if is_exact else client._shared.gets
         columns, options = ([b"there", b"missing"],), BatchOptions(5.0)
-        assert len(await lane.many(columns, options)) == 2
+        assert len(await batcher.many(columns, options)) == 2
         for _ in range(2000):
-            assert len(await lane.many(([b"a", b"b"],), options)) == 2
-        assert len(await lane.many(columns, options)) == 2
+            assert len(await batcher.many(([b"a", b"b"],), options)) == 2
+        assert len(await batcher.many(columns, options)) == 2
 
     run_scenario(scenario)
 

@@ -59,7 +59,7 @@ def test_default_number_of_partitions_grows_with_the_cluster(
 
 
 def test_default_partitions_stay_within_limit_of_native_log_encoder() -> None:
-    source = (Path(directory.__file__).parents[1] / "native/records.c").read_text()
+    source = (Path(directory.__file__).parents[1] / "native/log/records.c").read_text()
     assert f"MAX_PARTITIONS = {partitions_for(10_000, 256, 10_000)} " in source
 
 

@@ -105,7 +105,7 @@ def test_backlog_is_bounded_and_the_rest_is_refused(overload, clients, most):
 
 
 def test_idle_client_does_not_wait_behind_batches(overload, monkeypatch):
-    monkeypatch.setattr(ConcurrencyLimit, "lease_keys", 256)
+    monkeypatch.setattr(ConcurrencyLimit, "inline_keys", 256)
     idle = overload.clients.pop()
     with overload.paused_nodes():
         overload.send(overload.gets(3, keys=30))
@@ -139,7 +139,7 @@ def test_backlog_outlasts_a_client_and_a_node(overload):
         list(overload.cluster.nodes)[2].kill()
         overload.model.wait(0.001)
         assert overload.compiled.waiting
-    overload.model.wait(0.02)  # no further request arrives that would begin a lease
+    overload.model.wait(0.02)  # no further request arrives that would begin inline serving
     assert len(overload.replies) == 100
     assert overload.outcomes() == {"ok": 100}
 
@@ -186,5 +186,5 @@ def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monk
 def test_rules_hold_under_faults_while_requests_wait(monkeypatch, seeds):
     usual = Coordinator.allowance
     monkeypatch.setattr(Coordinator, "allowance", lambda *args: usual(*args)._replace(requests=1))
-    results = [run_seed(seed, native=True, leases=True, clients=4) for seed in seeds]
+    results = [run_seed(seed, native=True, inline_serving=True, clients=4) for seed in seeds]
     assert [result.report() for result in results if not result.ok] == []

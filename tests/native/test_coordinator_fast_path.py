@@ -688,18 +688,21 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._load_routes()
-            front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
-            front.begin(clock.now, WALL_MS)
+            coordinator_path, ticket = (
+                coordinator_fast_path._compiled,
+                SimpleNamespace(deadline=clock.now + 1),
+            )
+            coordinator_path.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
             try:
-                is_begun = front.submit(ticket, columns, ClientPut.KIND, False, 1)
+                is_begun = coordinator_path.submit(ticket, columns, ClientPut.KIND, False, 1)
             except MemoryError:
                 is_begun = False
             memory.remove_mem_hooks()
             if not is_begun:
-                assert front.in_flight == 0
+                assert coordinator_path.in_flight == 0
                 continue
-            first = front.end()
+            first = coordinator_path.end()
             cluster.gather_all()
             replies = [
                 (
@@ -711,10 +714,10 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             memory.set_nomemory(failing, failing + 1)
             with contextlib.suppress(MemoryError):
                 for reply in replies:
-                    front.take(*reply)
+                    coordinator_path.take(*reply)
             memory.remove_mem_hooks()
-            front.hand_over()
-            answers, left = first or front.end()
+            coordinator_path.hand_over()
+            answers, left = first or coordinator_path.end()
             assert len(answers) + sum(not is_answered for _, is_answered, *_ in left) == 1, failing
             failed.append(not answers)
             if not any(failed[-10:]):
@@ -738,14 +741,17 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._load_routes()
-            front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
+            coordinator_path, ticket = (
+                coordinator_fast_path._compiled,
+                SimpleNamespace(deadline=clock.now + 1),
+            )
             connections = [cluster.server.peers[node].connection for node in NODES]
-            front.begin(clock.now, WALL_MS)
+            coordinator_path.begin(clock.now, WALL_MS)
             keys = tuple(b"key %d" % i for i in range(99))
-            assert front.submit(ticket, (keys,), ClientGet.KIND, False, 2)
+            assert coordinator_path.submit(ticket, (keys,), ClientGet.KIND, False, 2)
             with contextlib.suppress(MemoryError):
                 memory.set_nomemory(failing, failing + 1)
-                front.end()
+                coordinator_path.end()
             memory.remove_mem_hooks()
             for connection in connections:
                 assert connection is not None

@@ -63,10 +63,10 @@ def test_node_fast_path_survives_a_million_damaged_requests() -> None:
     frames = list(history(0, Served(NODES[1]), Served(), 400))
     payloads = [frame[HEADER_BYTES:] for frame in frames if len(frame) < 2000]
     for _ in range(1000):
-        lane = Served(with_fast_path=True).fast_path
-        lane.begin(RING, NOW_MS, WALL_MS)
-        taken += sum(lane.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
-        lane.end()
+        fast_path = Served(with_fast_path=True).fast_path
+        fast_path.begin(RING, NOW_MS, WALL_MS)
+        taken += sum(fast_path.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
+        fast_path.end()
     assert 10_000 < taken < 500_000
 
 
@@ -131,10 +131,13 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
 def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811
     async def scenario() -> None:
         rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
-        front = Cluster(clock, with_fast_path=True)
-        front.server.exact_requests.has_quorum_reads = True
-        front.server._fast_path.begin(clock.now, WALL_MS)
-        compiled, partition = front.server._fast_path._compiled, partition_of(KEYS[0], 16)
+        coordinator_path = Cluster(clock, with_fast_path=True)
+        coordinator_path.server.exact_requests.has_quorum_reads = True
+        coordinator_path.server._fast_path.begin(clock.now, WALL_MS)
+        compiled, partition = (
+            coordinator_path.server._fast_path._compiled,
+            partition_of(KEYS[0], 16),
+        )
         fetch = pack((1, FetchExact.KIND, 0, RING.epoch_of(partition), [KEYS[0]], [partition]))
         get = ClientExact([b"key"], [0], [None], [None], [0], [b""])
         request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
@@ -147,14 +150,14 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
             payload = damaged(rng, request) if rng.random() < 0.5 else request
             taken["request"] += compiled.submit_payload(lambda *_: handle, payload)
             compiled.end()
-            front.gather_all()
-            for node, _, call, _ in front.waiting:
+            coordinator_path.gather_all()
+            for node, _, call, _ in coordinator_path.waiting:
                 reply = pack((call, FetchedExact.KIND, [reading], [5]))[HEADER_BYTES:]
-                index = front.server._fast_path._indexes[node]
+                index = coordinator_path.server._fast_path._indexes[node]
                 taken["reply"] += compiled.take(index, damaged(rng, reply))
             compiled.hand_over()
             compiled.end()
-            front.waiting.clear()
+            coordinator_path.waiting.clear()
         assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
 
     asyncio.run(scenario())

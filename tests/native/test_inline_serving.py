@@ -32,7 +32,7 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.log import Log
 from dynamo_ray.wire import connections
-from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
+from dynamo_ray.wire.event_loop import InlineLoop, new_event_loop
 from dynamo_ray.wire.frames import PING, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
@@ -55,8 +55,8 @@ def _plain_disks(monkeypatch):
     monkeypatch.setattr(disks, "disk_at", disk_at)
 
 
-def lease():
-    return asyncio.get_running_loop().lease
+def inline_server():
+    return asyncio.get_running_loop().inline_server
 
 
 def states_of(node):
@@ -103,7 +103,7 @@ def test_members_without_c_code_use_uvloop(monkeypatch):
     loops = [new_event_loop()]
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
     loops.append(new_event_loop())
-    assert [type(loop) for loop in loops] == [LeasingLoop, uvloop.Loop]
+    assert [type(loop) for loop in loops] == [InlineLoop, uvloop.Loop]
     for loop in loops:
         loop.close()
 
@@ -232,7 +232,7 @@ def test_lease_ends_when_the_node_reaches_a_limit(tmp_path, monkeypatch, limit):
                 node.node.replica.puts.limit(4)
             else:
                 node.housekeeping._trusted_bytes = 1
-            with counting(monkeypatch, type(node), "on_lease_logged") as logged:
+            with counting(monkeypatch, type(node), "on_inline_logged") as logged:
                 await asyncio.gather(*(peer.mint(b"first", b"value") for peer in peers))
             assert len(logged[0][1].keys) <= 2
 
@@ -308,9 +308,9 @@ def test_timers_run_while_requests_never_stop(tmp_path):
                 sys.executable, "-c", FLOOD, str(fd), frame.hex(), pass_fds=[fd]
             )
             try:
-                before = lease().chunks, lease().ends
-                await until(lambda: lease().chunks > before[0] + 5000, 30)
-                assert lease().ends - before[1] < 2500
+                before = inline_server().chunks, inline_server().ends
+                await until(lambda: inline_server().chunks > before[0] + 5000, 30)
+                assert inline_server().ends - before[1] < 2500
                 assert flood.returncode is None
             finally:
                 flood.kill()
@@ -332,7 +332,7 @@ def test_closed_connections_leave_no_link(tmp_path):
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             for _ in range(20):
                 (await Peer.of(cluster)).connection.abort()
-            await until(lambda: not asyncio.get_running_loop()._links, 20)
+            await until(lambda: not asyncio.get_running_loop()._connections, 20)
 
     run(scenario())
 
@@ -407,7 +407,9 @@ def test_changes_of_a_lease_reach_the_merkle_trees(tmp_path):
                 await until(lambda: forest.on_tick() or all(map(forest.is_up_to_date, range(4))))
                 return [forest.branches(partition) for partition in range(4)]
 
-            for number in range(8):  # several connections, so that a lease logs several frames
+            for number in range(
+                8
+            ):  # several connections, so that the inline server logs several frames
                 keys = [b"%d" % (number * at) for at in range(5)]
                 await asyncio.gather(*map(Peer.mint, peers, keys, keys))
                 assert await branches(replica.forest) == await branches(MerkleForest(replica.maps))
@@ -449,7 +451,7 @@ def test_callers_that_are_never_all_idle_stay_on_the_fast_path(tmp_path, size):
 def exchange_in_pieces(peer, values, pause_s):
     """Mint each value with a blocking socket, in writes that end inside frames. Return the replies.
 
-    This runs in a thread, because the event loop would end the lease for each write.
+    This runs in a thread, because the event loop would end inline serving for each write.
     """
     reader, replies = FrameReader(), []
     epoch = peer.node.ring.epochs[partition_of(b"key", 4)]

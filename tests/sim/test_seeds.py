@@ -58,8 +58,8 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
     plan = Plan(clients=1, operations=20, keys=3, styles=("set", "cart", "mixed"))
     for seed in range(4):
         seen = []
-        for native, leases in ((True, True), (True, False), (False, False)):
-            with Run(seed, replace(plan, native=native, leases=leases), ()) as run:
+        for native, inline_serving in ((True, True), (True, False), (False, False)):
+            with Run(seed, replace(plan, native=native, inline_serving=inline_serving), ()) as run:
                 run.begin()
                 run.work()
                 run.calm()
@@ -67,15 +67,19 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
                 history = run.history
                 writes = [(one.value, one.outcome) for one in history.writes]
                 seen.append((writes, [one.write for one in history.mints]))
-                used = [one.lease.chunks for one in run.world.processes if one.lease is not None]
-                assert any(used) == leases
+                used = [
+                    one.inline_server.chunks
+                    for one in run.world.processes
+                    if one.inline_server is not None
+                ]
+                assert any(used) == inline_serving
         assert seen[0] == seen[1] == seen[2]
 
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
-@pytest.mark.parametrize("leases", [False, True])
+@pytest.mark.parametrize("inline_serving", [False, True])
 def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
-    monkeypatch: pytest.MonkeyPatch, leases: bool
+    monkeypatch: pytest.MonkeyPatch, inline_serving: bool
 ) -> None:
     seen, submit = Counter[str](), Witness.on_submit
 
@@ -91,7 +95,7 @@ def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
     plan = Plan(nodes=5, clients=4, operations=40, keys=3, styles=("mixed",) * 3, native=True)
     tape = [Fault("crash", "n2", 100_000, 3_000_000)]
     for seed in range(2):
-        result = run_seed(seed, replace(plan, leases=leases), tape)
+        result = run_seed(seed, replace(plan, inline_serving=inline_serving), tape)
         assert result.ok, result.report()
     assert min(seen.values()) > 2, seen
 

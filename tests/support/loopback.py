@@ -360,7 +360,7 @@ def run(work: Coroutine[Any, Any, Any], timeout_s: float = 3600.0) -> Any:
     world = World(1)
     with simulated(world, None):
         process = Network(world).join(world.process("test", HOST))
-        process.use_leases()
+        process.use_inline_serving()
         try:
             result = world.call(process, work, timeout_s)
             world.call(process, _cancel_remaining_tasks())

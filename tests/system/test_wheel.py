@@ -45,12 +45,12 @@ def build(hook: Any) -> dict[str, Any]:
     return data
 
 
-@pytest.mark.parametrize("has_lane", [True, False])
+@pytest.mark.parametrize("has_fast_path", [True, False])
 def test_wheel_is_universal_only_without_native_module(
-    has_lane: bool, hook: Any, monkeypatch: pytest.MonkeyPatch
+    has_fast_path: bool, hook: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
-        if not has_lane:
+        if not has_fast_path:
             raise FileNotFoundError("there is no compiler")
         assert "-Werror" not in flags  # a newer compiler's warning must not cost a user the library
         return Path(folder, "library")
@@ -59,8 +59,8 @@ def test_wheel_is_universal_only_without_native_module(
     monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
     data = build(hook)
     (name,) = data["force_include"].values()
-    assert name.endswith(".txt") is not has_lane
-    assert data["infer_tag"] is has_lane and data["pure_python"] is not has_lane
+    assert name.endswith(".txt") is not has_fast_path
+    assert data["infer_tag"] is has_fast_path and data["pure_python"] is not has_fast_path
 
 
 @pytest.mark.parametrize("wanted", ["1", "strict", "sanitize"])

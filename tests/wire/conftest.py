@@ -18,7 +18,7 @@ import uvloop
 
 from dynamo_ray.native import has_poller
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.event_loop import LeasingLoop
+from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
@@ -156,7 +156,7 @@ def _run(new_loop: Callable[[], asyncio.AbstractEventLoop], test: Callable[[Net]
 
 def members_loop() -> asyncio.AbstractEventLoop:
     """Return asyncio's own loop, with the members' selector if this system has it."""
-    return LeasingLoop() if has_poller() else asyncio.new_event_loop()
+    return InlineLoop() if has_poller() else asyncio.new_event_loop()
 
 
 @pytest.fixture(params=[members_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])

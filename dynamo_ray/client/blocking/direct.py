@@ -1,7 +1,7 @@
 """A blocking client's fast path: single operations, sent and received in the caller's own thread.
 
 This saves the two thread switches to and from the background loop. If anything unusual happens, the
-loop continues the same request on the same connection (single_requests.py, native/direct.c).
+loop continues the same request on the same connection (single_requests.py, native/client/direct.c).
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class DirectCalls:
         result = self._send((key_bytes(key),), options)
         if result is None:
             return None
-        state, seal, degraded = result
-        return Found(state, seal, degraded, resolver)
+        state, mac, degraded = result
+        return Found(state, mac, degraded, resolver)
 
     def get_exact(
         self, key: Key, arguments: Arguments, defaults: Arguments
@@ -118,7 +118,7 @@ class DirectCalls:
         if type(sender) is KeyedSenders:
             sender = sender.lent_for(row[0])
         if sender is None:
-            self.requests.wants_loan = True
+            self.requests.wants_socket = True
             return None
         try:
             waiter = self._spare.pop()
@@ -136,7 +136,7 @@ class DirectCalls:
         waiter.resume = None  # it refers to the value and the client
         self._spare.append(waiter)
         if result is False:
-            self.requests.wants_loan = True
+            self.requests.wants_socket = True
             return None
         return result
 

@@ -56,7 +56,7 @@ class KeyedSenders:
     def lent_for(self, key: bytes) -> Any:
         """Return the sender for `key` if its connection is lent. Runs in a caller's thread."""
         sender = _sender_of(self._traffic.session.channels.for_key(key))
-        if sender is not None and sender.has_loan and sender.is_open:
+        if sender is not None and sender.has_socket and sender.is_open:
             return sender
         self._missed = key
         return None

@@ -25,7 +25,7 @@ from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.event_loop import LeasingLoop
+from dynamo_ray.wire.event_loop import InlineLoop
 
 POLL_S = HEDGE_S / 4
 MIN_POLL_S = 0.01
@@ -33,7 +33,7 @@ MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow 
 # Concurrent operations are more efficient in batches. So if two threads wanted the connection at
 # the same time, it is not lent again for this long.
 CONTENDED_S = 0.1
-UNUSED_S = 0.5  # stop lending if no caller has used a loan for this long
+UNUSED_S = 0.5  # stop lending if no caller has used the socket for this long
 
 
 class SingleRequests:
@@ -47,7 +47,7 @@ class SingleRequests:
         exact_gets: OperationKind,
     ) -> None:
         self.sender: Any = None
-        self.wants_loan = False  # a blocking caller is likely to use a lent connection
+        self.wants_socket = False  # a blocking caller is likely to use a lent connection
         self._used_at = -math.inf
         self._traffic = traffic
         self._kinds = {ClientGet.KIND: gets, ClientPut.KIND: puts, ClientExact.KIND: exact_gets}
@@ -66,14 +66,14 @@ class SingleRequests:
         sender, loop = self.sender, self._traffic.loop
         if sender is self._keyed:
             sender = sender.to_lend()
-        if sender is None or not self.wants_loan:
+        if sender is None or not self.wants_socket:
             return
         connection = sender.connection
         if not isinstance(connection, Connection):  # the coordinator is in this process
-            if isinstance(loop, LeasingLoop):
-                loop.call_on_wait(partial(self._admit_guests, loop))
+            if isinstance(loop, InlineLoop):
+                loop.call_on_wait(partial(self._admit_callers, loop))
         elif connection.is_idle and connection.allows_threads and _is_free(sender):
-            if (loan := connection.lend()) is not None and self._borrow(sender, loan):
+            if (borrowed := connection.lend()) is not None and self._borrow(sender, borrowed):
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
@@ -81,18 +81,18 @@ class SingleRequests:
         for connection in tuple(self._channels):
             connection.reclaim()
 
-    def _admit_guests(self, loop: LeasingLoop) -> Callable[[], None] | None:
+    def _admit_callers(self, loop: InlineLoop) -> Callable[[], None] | None:
         sender = self.sender
-        if not self.wants_loan:
+        if not self.wants_socket:
             loop.call_on_wait(None)
         elif sender is not None and _is_free(sender):
             connection = sender.connection
-            link = connection.admit_guests(loop)
-            if link is not None and self._borrow(sender, connection.lend(), link):
-                return partial(self._evict_guest, connection)
+            inline = connection.admit_callers(loop)
+            if inline is not None and self._borrow(sender, connection.lend(), inline):
+                return partial(self._evict_caller, connection)
         return None
 
-    def _evict_guest(self, connection: Any) -> None:
+    def _evict_caller(self, connection: Any) -> None:
         unread, _ = self._give_back(connection)
         if unread:
             self._traffic.loop.call_soon(connection.data_received, unread)
@@ -113,7 +113,7 @@ class SingleRequests:
         now = runtime.monotonic()
         if reads:
             self._used_at = now
-        self.wants_loan = now < self._used_at + UNUSED_S
+        self.wants_socket = now < self._used_at + UNUSED_S
         self._resume(connection)
         return unread, is_closed
 
@@ -194,7 +194,7 @@ class SingleRequests:
             patience_s = min(HEDGE_S, self._traffic.quickest_s + hedge_s(session, channel))
             if sender.sent_at + patience_s <= runtime.monotonic():
                 self._hand_over(connection)
-        sender.is_used = bool(count or sender.waiting or sender.has_loan)
+        sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
             del self._polled[connection]
             session.channels.ended(channel, 1)
@@ -206,7 +206,7 @@ class SingleRequests:
 
     def _hand_over(self, connection: Connection) -> None:
         sender: Any = connection.interceptor
-        if sender.has_loan:
+        if sender.has_socket:
             connection.reclaim()
         else:
             self._resume(connection)
@@ -234,5 +234,5 @@ class SingleRequests:
 
 
 def _is_free(sender: Any) -> bool:
-    is_in_use = sender.has_loan or sender.waiting or sender.has_caller
+    is_in_use = sender.has_socket or sender.waiting or sender.has_caller
     return not is_in_use and runtime.monotonic() >= sender.contended_at + CONTENDED_S

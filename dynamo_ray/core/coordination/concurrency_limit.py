@@ -20,7 +20,8 @@ MAX_LIMIT = 32 * 1024 * 1024
 # The limit's multiplier for a single client, so that large batches keep several members busy.
 SOLO_FACTOR = 16
 DRAIN_S = 0.25
-# Between these round trips, the keys that a lease may have in progress grow in proportion.
+# Between these round trips, the keys that the inline server may have in progress grow in
+# proportion.
 NEAR_S, FAR_S = 0.002, 0.032
 EWMA_SAMPLES = 8  # about how many answers the moving averages cover
 
@@ -50,8 +51,8 @@ class ConcurrencyLimit:
         return (self.size - 1) // 2 - self.in_progress
 
     @property
-    def lease_keys(self) -> int:
-        """How many keys keep the nodes busy. A lease's answers do not adapt `size`."""
+    def inline_keys(self) -> int:
+        """How many keys keep the nodes busy. The inline server's answers do not adapt `size`."""
         trip_s = min(FAR_S, max([NEAR_S, *self._min_rtt_s.values()]))
         return int(TARGET_QUEUED / KEY_COST * trip_s / NEAR_S)
 

@@ -18,7 +18,7 @@ from dynamo_ray.core.coordination.fairness import (
     SMALL_WEIGHT,
     QueuedRequest,
 )
-from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, LeaseTotals
+from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, InlineTotals
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import (
@@ -80,10 +80,10 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         return self._fairness.weight(client, weight, reads)
 
     def allowance(self, client: Hashable, now: float) -> Allowance:
-        """Return the limits for the client's requests during a lease.
+        """Return the limits for the client's requests during inline serving.
 
         Within them, requests affect neither the concurrency limit nor the fair queue. So their
-        order does not matter, and `on_lease_ended` needs only totals.
+        order does not matter, and `on_inline_ended` needs only totals.
         """
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):
@@ -91,7 +91,7 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         weight = self._limit.light_room if has_room else 0
         most = self._limits.in_flight
         requests, small = most - self._unanswered, fairness.small_room(client)
-        keys, backlog = self._limit.lease_keys, most * BACKLOG_FACTOR
+        keys, backlog = self._limit.inline_keys, most * BACKLOG_FACTOR
         return Allowance(weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog)
 
     def _has_room_for(self, client: Hashable, now: float) -> bool:
@@ -99,7 +99,7 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         limit.is_shared = fairness.is_shared(client, now)
         return limit.has_room and self._unanswered < self._limits.in_flight and not fairness.waiting
 
-    def on_lease_ended(self, gets: LeaseTotals, puts: LeaseTotals, exact: LeaseTotals) -> None:
+    def on_inline_ended(self, gets: InlineTotals, puts: InlineTotals, exact: InlineTotals) -> None:
         self.missed.reads += gets.keys
         for is_read, totals in ((True, gets), (False, puts), (True, exact)):
             if totals.requests:

@@ -94,7 +94,7 @@ class FairQueue:
         return size <= LIGHT_BYTES
 
     def small_room(self, client: Hashable) -> int:
-        """Return how many keys of `client` may skip the queue during a lease."""
+        """Return how many keys of `client` may skip the queue during inline serving."""
         return SMALL_KEYS - self._in_progress.get(client, 0)
 
     def add(self, request: QueuedRequest) -> None:

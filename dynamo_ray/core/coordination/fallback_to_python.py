@@ -29,9 +29,9 @@ class FastPathRequest:
 
 
 class Allowance(NamedTuple):
-    """The limits within which a lease may begin and answer requests without the state machine.
+    """The limits within which C code may begin and answer requests without the state machine.
 
-    `weight` and `requests` limit the lease's unanswered requests, of all clients together.
+    `weight` and `requests` limit the inline server's unanswered requests, of all clients together.
 
     A request is *small* if it weighs at most `small_weight` for each key, and its client's small
     requests have at most `small_keys` keys. Those do not count against `weight`. One with several
@@ -48,8 +48,8 @@ class Allowance(NamedTuple):
     backlog_keys: int = 0
 
 
-class LeaseTotals(NamedTuple):
-    """The requests of one kind that a lease has begun and answered."""
+class InlineTotals(NamedTuple):
+    """The requests of one kind that the inline server has begun and answered."""
 
     requests: int
     keys: int

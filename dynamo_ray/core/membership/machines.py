@@ -25,7 +25,7 @@ CORES = "cores"
 PARTITIONS_PER_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
 # The number of partitions is fixed, so a cluster on several machines starts with enough to grow.
 ROOM_TO_GROW = 1024
-MAX_FAST_PARTITIONS = 16_384  # above this, the log is encoded in Python (native/records.c)
+MAX_FAST_PARTITIONS = 16_384  # above this, the log is encoded in Python (native/log/records.c)
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -302,11 +302,11 @@ class Node:
             return False
         return self._appended >= self.replica.queue.last
 
-    def on_lease_ended(self) -> None:
+    def on_inline_ended(self) -> None:
         self._is_quiet = False
 
-    def on_lease_logged(self, changes: FastChanges) -> int:
-        """Record changes that a lease has logged and answered. Return their position in the log."""
+    def on_inline_logged(self, changes: FastChanges) -> int:
+        """Record writes that the C code has logged and acknowledged. Return their log position."""
         self._appended = self.replica.queue.next
         self.replica.on_logged(changes, self._appended)
         return self._appended

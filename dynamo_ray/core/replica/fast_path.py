@@ -1,4 +1,4 @@
-"""Types for the results that the fast path in C (native/node.c) returns for a batch of requests.
+"""Types for the results that the fast path in C (native/node/) returns for a batch of requests.
 
 The fast path handles fetches, mints and merges, unless they involve a retry or a limit. It gives
 the same results as the Python code in replica/replica.py, which handles all other requests.

@@ -7,7 +7,7 @@ Later writes keep them up to date.
 
 # Keys are inserted even while a query is being paged. Otherwise the query could miss a key that a
 # stand-in hands to its owner between two pages. With the C extension, each partition's table keeps
-# its own index (native/order.h), and inserts new keys only at the next range request.
+# its own index (native/table/order.h), and inserts new keys only at the next range request.
 
 from __future__ import annotations
 

@@ -18,8 +18,8 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
-from dynamo_ray.wire.connections import Loan
-from dynamo_ray.wire.event_loop import LeasingLoop
+from dynamo_ray.wire.connections import BorrowedSocket
+from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES, FrameReader, pack
 from dynamo_ray.wire.keys import CLIENT
@@ -41,7 +41,7 @@ class LocalConnection:
         self._last = 0
         self._waiting: dict[int, OnReply] = {}
         self._fast_path = server.interceptor_for(self)
-        self._link: Any = None
+        self._inline: Any = None
 
     # ---- called by the client
 
@@ -67,22 +67,22 @@ class LocalConnection:
     ) -> None:
         self._waiting[call] = on_reply
 
-    def admit_guests(self, loop: LeasingLoop) -> Any:
-        """Lend the coordinator to other threads while `loop` waits. Return their link, or None."""
+    def admit_callers(self, loop: InlineLoop) -> Any:
+        """Lend the coordinator to other threads while `loop` waits, and return their connection."""
         if self._fast_path is None or not self.connected:
             return None
-        if self._link is None:
-            self._link = loop.local_link(self)
-            self._fast_path.bind(self._link)
-        return self._link if self._fast_path.admit_guests(loop, self._link) else None
+        if self._inline is None:
+            self._inline = loop.local_inline(self)
+            self._fast_path.bind(self._inline)
+        return self._inline if self._fast_path.admit_callers(loop, self._inline) else None
 
     def reclaim(self) -> None:
-        """Do nothing: guests have left whenever the event loop runs a callback."""
+        """Do nothing: caller threads have left whenever the event loop runs a callback."""
 
-    # ---- called by the lease and the client's fast path
+    # ---- called by the inline server and the client's fast path
 
-    def lend(self) -> Loan:
-        return Loan(-1, self._last, 0, 0.0)
+    def lend(self) -> BorrowedSocket:
+        return BorrowedSocket(-1, self._last, 0, 0.0)
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
         self._last = max(self._last, last_call)

@@ -23,7 +23,7 @@ from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
 from dynamo_ray.core.coordination.fallback_to_python import (
     Allowance,
     FastPathRequest,
-    LeaseTotals,
+    InlineTotals,
     SentCall,
     SentCalls,
 )
@@ -51,7 +51,7 @@ from dynamo_ray.wire.tick_alignment import until_next_tick
 if TYPE_CHECKING:
     from dynamo_ray.server.coordinator.server import CoordinatorServer
     from dynamo_ray.wire.connections import Connection
-    from dynamo_ray.wire.event_loop import LeasingLoop
+    from dynamo_ray.wire.event_loop import InlineLoop
 
 # A message that the fast path sent to a node: (node index, kind, first key, call number, time of
 # the reply or 0 if still pending, reply payload).
@@ -59,11 +59,11 @@ Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
 MINT_CHECK_S = 0.02  # how often mints are checked, if one can be overdue within a tick
-# A request that no lease has started by then gets the usual admission at the next tick. A refusal
-# must arrive within the client's GRACE_S, however short the request's time-out is.
+# A request that the inline server has not started by then gets the usual admission at the next
+# tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
 NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
-RESTART_S = 0.002  # the time between attempts to restart a backlog that no lease serves
+RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
@@ -156,25 +156,26 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Begin a lease. Return the longest allowed time-out, or None to refuse the lease."""
+        """Let the C code serve requests. Return the longest allowed time-out, or None to refuse."""
         if self._is_draining:
             return None
         self._update_routes()
         return self._server.settings.times.timeout_max_s
 
-    def admit_guests(self, loop: LeasingLoop, local: Any) -> bool:
-        """Open the lease to requests of other threads on `local`. Return whether that worked."""
+    def admit_callers(self, loop: InlineLoop, local: Any) -> bool:
+        """Let other threads serve their own requests on `local`. Return whether that worked."""
         if self._compiled.unanswered or self.lend() is None:
             return False
-        # Guests may read a reply late. For a ping, that would distort the node's clock reading.
+        # Caller threads may read a reply late. For a ping, that would distort the node's clock
+        # reading.
         idle = (one for one in self._connections if one is not None and one.is_idle)
-        links = tuple(one.link for one in idle if one.allows_threads)
-        return any(links) and loop.admit_guests(local, links, self.in_flight > 0)
+        connections = tuple(one.inline for one in idle if one.allows_threads)
+        return any(connections) and loop.admit_callers(local, connections, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
-        """End a lease, given the totals of the requests that it has begun and answered."""
-        gets, puts, exact = map(LeaseTotals._make, by_kind)
-        self._server.coordinator.on_lease_ended(gets, puts, exact)
+        """End inline serving, given the totals of the requests that it has begun and answered."""
+        gets, puts, exact = map(InlineTotals._make, by_kind)
+        self._server.coordinator.on_inline_ended(gets, puts, exact)
         self._server.requests += gets.requests + puts.requests + exact.requests
         self.end()
         while self._admit_waiting(0.0):
@@ -199,7 +200,7 @@ class CoordinatorFastPath:
             self._restarting = self._server.spawn(self._restart_backlog())
 
     async def _restart_backlog(self) -> None:
-        """Admit waiting requests until one takes the fast path. Its replies begin a lease."""
+        """Admit waiting requests until one takes the fast path, which then serves the others."""
         try:
             await asyncio.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
@@ -360,11 +361,11 @@ class CoordinatorFastPath:
     def _connect(self, index: int) -> None:
         node, connection = self._nodes[index], self._connections[index]
         start_s, late_s = self._server.coordinator.speculation.patience_s(node)
-        link = None if connection is None else connection.link
-        self._compiled.connect(index, connection, start_s, late_s, link, node in self._slow)
+        inline = None if connection is None else connection.inline
+        self._compiled.connect(index, connection, start_s, late_s, inline, node in self._slow)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
-        """Encode a route for `set_routes` (native/front_peers.c)."""
+        """Encode a route for `set_routes` (native/coordinator/peers.c)."""
         stand_ins = stand_ins_of(route)
         nodes = (*route.healthy_owners, *stand_ins)
         if not all(node in self._indexes for node in nodes):
@@ -391,7 +392,7 @@ class ClientFrames:
         self.take_frames = partial(compiled.submit_frames, self._admit)
         self.end = compiled.end_chunk
         self.lend, self.take_back = fast_path.lend, fast_path.take_back
-        self.admit_guests = fast_path.admit_guests
+        self.admit_callers = fast_path.admit_callers
         self._compiled = compiled
         self._fast_path = fast_path
         self._server = server
@@ -428,13 +429,13 @@ class ClientFrames:
         to = server.to(connection, call)
         weight = server.coordinator.weight_of(connection, weight, _reads(kind, weight))
         begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
-        if not is_answered:  # otherwise it is part of a lease's totals
+        if not is_answered:  # otherwise it is part of the inline server's totals
             server.coordinator.on_begun(begun)
             server.requests += 1
         return begun
 
-    def bind(self, link: Any) -> None:
-        link.bind(self._compiled, self, -1)
+    def bind(self, inline: Any) -> None:
+        inline.bind(self._compiled, self, -1)
 
     def allowance(self) -> Allowance:
         if self._server.leaving:
@@ -456,9 +457,9 @@ class NodeFrames:
         self.end = compiled.end_chunk
         self._bound = compiled, fast_path, index
 
-    def bind(self, link: Any) -> None:
+    def bind(self, inline: Any) -> None:
         compiled, fast_path, index = self._bound
-        link.bind(compiled, fast_path, index)
+        inline.bind(compiled, fast_path, index)
 
 
 def _unpack(payload: bytes | None) -> Any:

@@ -10,7 +10,7 @@ from dynamo_ray.process import runtime
 if TYPE_CHECKING:
     from dynamo_ray.core.replica.fast_path import FastChanges
     from dynamo_ray.server.node.server import NodeServer
-    from dynamo_ray.storage.log import LogLoan
+    from dynamo_ray.storage.log import BorrowedLog
     from dynamo_ray.wire.connections import Connection
 
 
@@ -44,32 +44,32 @@ class NodeFastPath:
         if held > self._server.longest_stall_s:
             self._server.longest_stall_s = held
 
-    # ---- leases (native/node_lease.c)
+    # ---- inline serving (native/node/inline.c)
 
-    def bind(self, link: Any) -> None:
-        link.bind(self._compiled.path, self, -1)
+    def bind(self, inline: Any) -> None:
+        inline.bind(self._compiled.path, self, -1)
 
     def lend(self) -> bool | None:
-        """Begin a lease. Return whether reads may be answered at once, or None to refuse it."""
-        # The lease reads the clocks itself.
+        """Let the C code serve requests, and return which of them it may answer."""
+        # The inline server reads the clocks itself.
         is_lent = self._compiled.begin(self._server.placement.ring, 0, 0)
         return self._server.node.may_reply_at_once if is_lent else None
 
-    def lend_log(self) -> LogLoan | None:
+    def lend_log(self) -> BorrowedLog | None:
         return self._server.lend_log()
 
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
     ) -> None:
-        """Record what a lease has logged: `changes`, whose states have `logged` bytes."""
+        """Record what the inline server has logged: `changes`, whose states have `logged` bytes."""
         self._server.storage.take_back_log(size, position, is_torn)
         if changes is not None:
-            self._server.on_lease_logged(changes, logged)
+            self._server.on_inline_logged(changes, logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
-        """End a lease. `deferred` is the connection whose last batch it could not finish."""
+        """End inline serving. `deferred` is the connection whose last batch it could not finish."""
         server = self._server
-        server.node.on_lease_ended()
+        server.node.on_inline_ended()
         server.longest_stall_s = max(server.longest_stall_s, longest_s)
         if deferred is None:
             self._compiled.end()

@@ -74,14 +74,16 @@ from dynamo_ray.server.node.register_store import RegisterStore, open_registers
 from dynamo_ray.server.node.storage import NodeStorage, open_storage, size_of
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.errors import AppendFailedError, StorageError
-from dynamo_ray.storage.log import PACKED_BYTES_MAX, LogLoan
+from dynamo_ray.storage.log import PACKED_BYTES_MAX, BorrowedLog
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure, PortInUseError
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
 INLINE_BYTES = PACKED_BYTES_MAX  # larger appends are encoded and written in a thread
-LEASE_CHANGES = 1024  # the most that one lease logs, so that recording them takes little time
+MAX_INLINE_CHANGES = (
+    1024  # the most that C code logs before it reports, so that recording them takes little time
+)
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
@@ -201,15 +203,15 @@ class NodeServer(Member):
             self._log.process()
         return b""
 
-    def lend_log(self) -> LogLoan | None:
-        """Return the terms on which a lease may append to the log, or None if it may not."""
+    def lend_log(self) -> BorrowedLog | None:
+        """Hand the log to the C code for appending. Return None if only Python may append now."""
         if not self.node.may_log_at_once or not self._may_append_now(1):
             return None
-        changes = max(0, min(LEASE_CHANGES, self.node.replica.puts.room))
+        changes = max(0, min(MAX_INLINE_CHANGES, self.node.replica.puts.room))
         return self.storage.lend_log(self.housekeeping.trusted_bytes, changes)
 
-    def on_lease_logged(self, changes: FastChanges, size: int) -> None:
-        self.storage.appended = self.node.on_lease_logged(changes)
+    def on_inline_logged(self, changes: FastChanges, size: int) -> None:
+        self.storage.appended = self.node.on_inline_logged(changes)
         self.housekeeping.on_logged(size)
 
     def _check_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:

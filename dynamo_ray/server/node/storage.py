@@ -34,7 +34,7 @@ from dynamo_ray.storage.errors import (
     SyncFailedError,
     WriteFailedError,
 )
-from dynamo_ray.storage.log import LogLoan
+from dynamo_ray.storage.log import BorrowedLog
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
@@ -146,7 +146,7 @@ class NodeStorage:
         self.appended = batch[-1].position
         return None
 
-    def lend_log(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+    def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
         return self._store.lend_log(max_bytes, max_changes)
 
     def take_back_log(self, size: int, position: int, is_torn: bool) -> None:

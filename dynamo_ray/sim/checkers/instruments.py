@@ -37,7 +37,7 @@ from dynamo_ray.sim.faults.releases import Patches, restrictions
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import decode_mint
 from dynamo_ray.storage.errors import AppendFailedError
-from dynamo_ray.storage.log import LogLoan
+from dynamo_ray.storage.log import BorrowedLog
 from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER, HEADER_BYTES
@@ -146,20 +146,20 @@ def _mints(cluster: SimCluster) -> dict[str, Any]:
 
 def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
-        """A fast path that reports its mints, and the appends of leases, to the node's witness."""
+        """A fast path that reports its mints and log appends to the node's witness."""
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
             self._take, self.take = self.take, self._take_watched
             self._take_all, self.take_frames = self.take_frames, self._take_each
 
-        def lend_log(self) -> LogLoan | None:
-            loan = super().lend_log()
-            return loan and loan._replace(file=partial(self._append_watched, loan.file))
+        def lend_log(self) -> BorrowedLog | None:
+            borrowed = super().lend_log()
+            return borrowed and borrowed._replace(file=partial(self._append_watched, borrowed.file))
 
         def _append_watched(self, append: Any, frame: bytes) -> bool:
             host, changes = _current_node(cluster), self._compiled.path.changes
-            host.witness.record_leased_mints(changes)
+            host.witness.record_inline_mints(changes)
             record = fast_record(0, changes)
             rows = host.witness.on_submit([record])
             if not append(frame):
@@ -171,7 +171,7 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
 
         def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
             if (changes := self._compiled.path.changes) is not None:
-                _current_node(cluster).witness.record_leased_mints(changes)
+                _current_node(cluster).witness.record_inline_mints(changes)
             super().take_back(longest_s, deferred, began)
 
         def _take_watched(self, payload: memoryview) -> bool:

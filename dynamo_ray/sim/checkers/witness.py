@@ -48,7 +48,7 @@ class Witness:
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
         self.mints_in_chunk: list[Mint] = []
-        """The mints at the start of the input that a lease is handling."""
+        """The mints at the start of the input that the inline server is handling."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -186,14 +186,14 @@ class Witness:
         for row, (before, after) in enumerate(rows):
             self.record_mint(mint, row, before, after)
 
-    def record_leased_mints(self, changes: FastChanges) -> None:
-        """Record the mints among the changes that a lease made for the current chunk of input."""
+    def record_inline_mints(self, changes: FastChanges) -> None:
+        """Record the mints that the inline server made for the current chunk of input."""
         host, prefix = self._host, self._host.replica.dots.prefix
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
         minted = [row for row in rows if _has_minted(prefix, *row[1:])]
-        # A lease handles the chunk's requests in order, until one needs the slow path.
+        # The inline server handles the chunk's requests in order, until one needs the slow path.
         for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
 

@@ -198,7 +198,7 @@ class Stream(asyncio.Transport):
         self.process, self.host = process, process.host
         self._network, self._world = network, network.world
         self._protocol: Any = None
-        self.link: Any = None  # if set, it gets the input instead of the protocol
+        self.inline: Any = None  # if set, it gets the input instead of the protocol
         self._in_flight = 0  # bytes written here that the peer has not read yet
         self._unread: deque[bytes | Exception] = deque()
         self._held: list[bytes | Exception] = []  # data written while the link is cut
@@ -271,7 +271,7 @@ class Stream(asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
         self._read()
-        self.process.end_lease()  # the caller's code continues
+        self.process.end_inline_serving()  # the caller's code continues
 
     def attach_to_new(self, factory: Any) -> None:
         self.attach(factory())
@@ -305,13 +305,15 @@ class Stream(asyncio.Transport):
             self._unread.append(what)
             self._read()
 
-    _arrive.keeps_lease = True  # type: ignore[attr-defined]
+    _arrive.is_served_inline = True  # type: ignore[attr-defined]
 
     def _read(self) -> None:
         while self._unread and self._is_reading and self._protocol is not None:
             what = self._unread.popleft()
-            if self.process.is_leased and (self.link is None or isinstance(what, Exception)):
-                self.process.end_lease()
+            if self.process.is_serving_inline and (
+                self.inline is None or isinstance(what, Exception)
+            ):
+                self.process.end_inline_serving()
             if isinstance(what, Exception):
                 self._is_closing = True
                 if isinstance(what, ConnectionAbortedError):  # the peer closed gracefully
@@ -327,13 +329,13 @@ class Stream(asyncio.Transport):
                 self._receive(what)
 
     def _receive(self, chunk: bytes) -> None:
-        if self.link is None:
+        if self.inline is None:
             self._protocol.data_received(chunk)
             return
         try:
-            self.link.receive(chunk)
+            self.inline.receive(chunk)
         finally:
-            self.process.is_leased = True
+            self.process.is_serving_inline = True
 
     def _on_read(self, size: int) -> None:
         self._in_flight -= size

@@ -145,8 +145,12 @@ class World:
         self.enter(process)
         self.events += 1
         try:
-            if process is not None and process.is_leased and not hasattr(callback, "keeps_lease"):
-                process.end_lease()
+            if (
+                process is not None
+                and process.is_serving_inline
+                and not hasattr(callback, "is_served_inline")
+            ):
+                process.end_inline_serving()
             if entry.context is None:
                 callback(*entry.args)
             else:
@@ -255,27 +259,29 @@ class Process(asyncio.AbstractEventLoop):
         """True while the event loop cannot run callbacks: it is paused, blocked, busy or killed."""
         self._holds: set[str] = set()
         self.on_end: list[Callable[[], None]] = []
-        self.lease: Any = None
+        self.inline_server: Any = None
         """Serves input in C between callbacks, like that of a real member (wire/event_loop.py)."""
-        self.is_leased = False
+        self.is_serving_inline = False
 
-    def use_leases(self) -> None:
-        """Serve connections that open from now on by leases, if the fast path is available."""
+    def use_inline_serving(self) -> None:
+        """Serve connections that open from now on inline, if the fast path is available."""
         if (compiled := module()) is not None:
-            self.lease = compiled.Lease(runtime.monotonic, runtime.wall_ms)
+            self.inline_server = compiled.InlineServer(runtime.monotonic, runtime.wall_ms)
 
-    def open_link(self, connection: Any, stream: Stream) -> Any:
-        if self.lease is not None:
-            stream.link = module().Link(self.lease, connection, stream.write_some)
-        return stream.link
+    def open_inline(self, connection: Any, stream: Stream) -> Any:
+        if self.inline_server is not None:
+            stream.inline = module().InlineConnection(
+                self.inline_server, connection, stream.write_some
+            )
+        return stream.inline
 
-    def close_link(self, link: Any, fd: int) -> None:
-        link.is_closed = True
+    def close_inline(self, inline: Any, fd: int) -> None:
+        inline.is_closed = True
 
-    def end_lease(self) -> None:
-        self.is_leased = False
-        if self.lease is not None and not self.is_dead:
-            self.lease.end()
+    def end_inline_serving(self) -> None:
+        self.is_serving_inline = False
+        if self.inline_server is not None and not self.is_dead:
+            self.inline_server.end()
 
     def kill(self) -> None:
         if self.is_dead:

@@ -56,7 +56,7 @@ class Setup:
         return len(waits)
 
     def requests_counted(self):
-        async def count():  # in the loop, because a lease reports its requests when it ends
+        async def count():  # in the loop, because inline serving reports its requests when it ends
             return self.server.requests
 
         return self.inner.run(count())
@@ -178,7 +178,7 @@ def test_results_are_right_while_the_loop_keeps_evicting_guests(setup, threads, 
 
 def test_event_loop_takes_back_the_embedded_coordinator_of_an_idle_client(setup):
     wait(lambda: setup.inner.background.loop._waits.on_wait is None)
-    assert not setup.requests.sender or not setup.requests.sender.has_loan
+    assert not setup.requests.sender or not setup.requests.sender.has_socket
 
 
 def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):

@@ -85,12 +85,12 @@ class Setup:
     def borrow(self):
         """Make requests until the client has the connection, and forget them."""
         self.coordinator.answer = lambda message: PUT_DONE
-        wait(lambda: self.client.put("before", b"") and self.has_loan)
+        wait(lambda: self.client.put("before", b"") and self.has_socket)
         self.coordinator.asked.clear()
 
     @property
-    def has_loan(self):
-        return self.requests.sender is not None and self.requests.sender.has_loan
+    def has_socket(self):
+        return self.requests.sender is not None and self.requests.sender.has_socket
 
     def close(self):
         self.client.close(0)
@@ -160,7 +160,7 @@ def test_exact_get_is_the_same_on_the_fast_and_the_slow_path(setup):
     one = setup.coordinator
     one.answer = lambda message: ExactDone([0], [7], [b"value"], [1500])
     found = [setup.client.exact.get("key")]
-    assert setup.has_loan
+    assert setup.has_socket
     found += setup.client.exact.get_many(["key"]).values()
     assert found == 2 * [ExactFound(b"value", 7, 1.5)]
     assert one.asked[0] == one.asked[1]
@@ -215,7 +215,7 @@ def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call
     """Otherwise the outcome of the next put would be unknown, although it was never received."""
     setup.run(setup.listener.close())
     time.sleep(0.1)
-    assert setup.has_loan
+    assert setup.has_socket
     with pytest.raises(Exception) as caught:
         setup.client.put("key", b"") if call == "put" else setup.client.put_many({"key": b""})
     error = caught.value if call == "put" else caught.value.failures["key"]
@@ -245,7 +245,7 @@ def test_reply_may_arrive_in_pieces(setup, cut, is_reclaimed):
         time.sleep(0.02)
         if is_reclaimed:
             setup.inner.background.soon(setup.requests.reclaim)
-            wait(lambda: not sender.has_loan)
+            wait(lambda: not sender.has_socket)
         one.connection._transport.write(frame[cut:])
 
     one.answer = answer
@@ -342,7 +342,7 @@ def test_update_writes_nothing_if_the_client_is_closed_after_its_read(setup):
 
 def test_call_from_the_background_thread_is_refused(setup):
     async def call():
-        assert setup.has_loan
+        assert setup.has_socket
         setup.client.put("key", b"")
 
     with pytest.raises(RuntimeError, match="background thread"):

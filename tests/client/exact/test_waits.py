@@ -407,13 +407,13 @@ def test_blocking_wait_leaves_the_fast_path_to_other_threads(blocking):
     waited = threads.submit(client.exact.wait, "k", after=0, timeout_s=7200)
     eventually(lambda: watched(cluster))
 
-    def has_loan():
+    def has_socket():
         client.get("other")
         sender = client._direct().requests.sender
-        return sender is not None and sender.has_loan
+        return sender is not None and sender.has_socket
 
     if module() is not None:
-        eventually(has_loan)
+        eventually(has_socket)
     client.exact.put("k", b"v")
     assert waited.result(30).value == b"v"
     assert client.exact.renew("k", 5).version > waited.result().version

@@ -50,7 +50,7 @@ def connections(cluster):
 
 def served(cluster, work):
     """Return the records of the coordinators that get requests during `work`."""
-    cluster.model.wait(0.1)  # a lease reports its requests when it ends
+    cluster.model.wait(0.1)  # inline serving reports its requests when it ends
     before = {server: server.requests for server in cluster.coordinators.values()}
     call(cluster, work)
     cluster.model.wait(0.1)
@@ -154,7 +154,7 @@ def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeyp
             counting(monkeypatch, Coordinator, "on_begun") as at_coordinators,
         ):
             latencies = load.record()
-            cluster.model.wait(70 * trip_s)  # several ticks, each of which ends a lease
+            cluster.model.wait(70 * trip_s)  # several ticks, each of which ends inline serving
         load.stop()
         assert latencies.count > 1000 and not latencies.failed
         assert len(at_clients) + len(at_coordinators) < latencies.count / 20

@@ -53,7 +53,7 @@ from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
 
-lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+needs_fast_path = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
 SECRET = b"s" * 32
 CONFIG = ClusterConfig(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
@@ -118,7 +118,7 @@ def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
-@lane
+@needs_fast_path
 @ways
 def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -139,7 +139,7 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -152,7 +152,7 @@ def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -164,7 +164,7 @@ def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_put_is_retried_with_same_id_after_connection_loss(
     is_fast: bool, monkeypatch: pytest.MonkeyPatch
@@ -191,7 +191,7 @@ def test_put_is_retried_with_same_id_after_connection_loss(
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -208,7 +208,7 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> No
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_timeout_is_extended_while_replies_are_slow(
     is_fast: bool, monkeypatch: pytest.MonkeyPatch
@@ -229,7 +229,7 @@ def test_timeout_is_extended_while_replies_are_slow(
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
@@ -246,7 +246,7 @@ def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_idle_fast_path_discards_its_latency_estimate() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (_, client):
@@ -262,7 +262,7 @@ def test_idle_fast_path_discards_its_latency_estimate() -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fast path detects a lost reply late, which would leave no time for a retry."""
     monkeypatch.setattr(single_requests, "MIN_TIMEOUT_S", 5.0)
@@ -279,7 +279,7 @@ def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.Monke
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_departing_coordinator_still_answers_pending_put(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -296,7 +296,7 @@ def test_departing_coordinator_still_answers_pending_put(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -311,7 +311,7 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_concurrent_puts_after_first_share_one_request() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
@@ -324,7 +324,7 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 @ways
 def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -343,7 +343,7 @@ def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> Non
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_client_of_other_event_loop_is_refused() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
@@ -372,7 +372,7 @@ class FakeConnection:
         assert call == 9
 
 
-@lane
+@needs_fast_path
 def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
     """Truncated and corrupted replies are either skipped or decoded as Python decodes them."""
 
@@ -422,7 +422,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
     run_scenario(scenario)
 
 
-@lane
+@needs_fast_path
 def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -444,7 +444,7 @@ def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
     run(scenario())
 
 
-@lane
+@needs_fast_path
 def test_embedded_coordinator_reconnects_after_cluster_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -499,7 +499,7 @@ def test_connected_coordinators_take_turns_as_first_choice() -> None:
     assert channels.first() is None, "the slow path should check the coordinators' health"
 
 
-@lane
+@needs_fast_path
 def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
 
     def fail() -> None:
@@ -516,7 +516,7 @@ def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
     assert sender.detach()[3] is future
 
 
-@lane
+@needs_fast_path
 @pytest.mark.parametrize("later", RequestOptions._field_defaults)
 def test_unknown_request_option_bypasses_fast_path(later: str) -> None:
     """The C code skips options that it does not know, so adding one needs no change there."""

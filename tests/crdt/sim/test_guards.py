@@ -72,7 +72,7 @@ def entries_are_named_by_their_own_put(patch):
         found = await get(*args, **options)
         state = state_of(found)
         renamed = State(state.clock, tuple(map(named, state.versions)))
-        return Found(encode(renamed), found._seal, found.degraded)
+        return Found(encode(renamed), found._mac, found.degraded)
 
     patch.setattr(key._Change, "_add", add)
     patch.setattr(RecordingClient, "get", get_named)

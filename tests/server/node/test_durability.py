@@ -346,7 +346,7 @@ def test_single_put_is_undone_if_the_log_append_fails(
             node, full.on = cluster.nodes["n1"], True
             with pytest.raises(UnavailableError):
                 await client.put("key", b"x")
-            attempts = 2 if module() else 1  # Python repeats the append of a lease
+            attempts = 2 if module() else 1  # Python repeats the append of the inline server
             assert full.refused == attempts and node.status()["state"] == "read-only"
             assert (await client.get("key")).values == (b"before",)
             assert not node._appends and not node.node._waiting

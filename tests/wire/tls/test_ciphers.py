@@ -49,7 +49,7 @@ def sides(request, folder):
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 def test_native_cipher_exists_if_openssl_is_a_shared_library():
-    """This fails if a new Python changes the private structure that native/openssl.c reads."""
+    """This fails if a new Python changes the private structure that native/loop/openssl.c reads."""
     path = getattr(sys.modules["_ssl"], "__file__", None)
     assert has_native_cipher() == (path is not None and hasattr(ctypes.CDLL(path), "SSL_read"))
 

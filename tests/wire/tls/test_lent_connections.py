@@ -1,4 +1,4 @@
-"""Tests of encrypted connections that C code uses: in leases, in blocking callers and in guests."""
+"""Tests of encrypted connections that C code uses: in the event loop and in caller threads."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dynamo_ray.native import has_poller
 from dynamo_ray.wire import ciphers
 from dynamo_ray.wire.encryption import ENVIRONMENT
 from dynamo_ray.wire.frames import pack
-from tests.client.blocking import test_caller_io as guests
+from tests.client.blocking import test_caller_io as caller_io
 from tests.client.blocking import test_direct as direct
 from tests.client.blocking.test_direct import wait
 from tests.client.transport.test_single_requests import PUT_DONE
-from tests.native import test_inline_serving as leases
+from tests.native import test_inline_serving as inline_serving
 from tests.native.test_inline_serving import _plain_disks  # noqa: F401  # a fixture
 from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run
@@ -45,7 +45,7 @@ def records_of(connection, plain):
 
 
 @pytest.mark.usefixtures("encrypted")
-class TestLeases:
+class TestInlineServing:
     @pytest.fixture(autouse=True, params=[pytest.param("native", marks=needs_native), "Python"])
     def _cipher(self, request):
         if request.param == "Python":
@@ -56,8 +56,10 @@ class TestLeases:
         """Return a decorator that runs an async test body with a connection to one node."""
 
         async def scenario(test):
-            async with Loopback(tmp_path, nodes=1, coordinators=0, settings=leases.SINGLE) as one:
-                peer = await leases.Peer.of(one)
+            async with Loopback(
+                tmp_path, nodes=1, coordinators=0, settings=inline_serving.SINGLE
+            ) as one:
+                peer = await inline_serving.Peer.of(one)
                 (there,) = peer.node.listener.connections
                 await asyncio.wait_for(test(peer, there), 20)
 
@@ -66,11 +68,11 @@ class TestLeases:
     def test_coordinator_and_nodes_serve_requests_in_leases(self, tmp_path):
         async def scenario():
             async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
-                client, chunks = await cluster.connect(), leases.lease().chunks
+                client, chunks = await cluster.connect(), inline_serving.inline_server().chunks
                 for number in range(30):
                     await client.put(b"key", b"%d" % number, w=3)
                     assert (await client.get(b"key", r=3)).value == b"%d" % number
-                assert leases.lease().chunks > chunks + 200
+                assert inline_serving.inline_server().chunks > chunks + 200
 
         run(scenario())
 
@@ -98,7 +100,7 @@ class TestLeases:
             )
             peer.connection._transport.pause_reading()
             fetches = []
-            with leases.counting(monkeypatch, there, "_write_unsent") as rests:
+            with inline_serving.counting(monkeypatch, there, "_write_unsent") as rests:
                 while not rests or len(fetches) % 10:
                     fetches.append(asyncio.create_task(peer.fetch(b"key")))
                     await asyncio.sleep(0.001)
@@ -112,12 +114,12 @@ class TestLeases:
             connection._write = lambda frame: held.append(records_of(connection, frame))
             fetch = asyncio.create_task(peer.fetch(b"first"))
             await until(lambda: held)
-            chunks, (record,) = leases.lease().chunks, held
+            chunks, (record,) = inline_serving.inline_server().chunks, held
             for piece in (record[:3], record[3:20], record[20:-1], record[-1:]):
                 connection._transport.write_records(piece)
                 await asyncio.sleep(0.005)
-            assert (await fetch).states == [leases.states_of(peer.node)[b"first"]]
-            assert leases.lease().chunks == chunks + 1
+            assert (await fetch).states == [inline_serving.states_of(peer.node)[b"first"]]
+            assert inline_serving.inline_server().chunks == chunks + 1
 
     @pytest.mark.parametrize("follows_a_request", [False, True])
     def test_damaged_record_closes_the_connection(self, with_peer, follows_a_request):
@@ -165,7 +167,7 @@ class TestBlockingClient:
             time.sleep(0.02)
             if is_reclaimed:
                 setup.inner.background.soon(setup.requests.reclaim)
-                wait(lambda: not sender.has_loan)
+                wait(lambda: not sender.has_socket)
             one.connection._transport.write_records(record[cut:])
 
         one.answer = answer
@@ -203,16 +205,16 @@ class TestBlockingClient:
 
 
 @needs_native
-class TestGuests:
+class TestCallerThreads:
     @pytest.fixture
     def setup(self, tmp_path, encrypted):
         with Threaded(tmp_path, nodes=3, coordinators=0) as threaded:
-            made = guests.Setup(threaded)
+            made = caller_io.Setup(threaded)
             with made.client:
                 yield made
 
     test_no_event_loop = staticmethod(
-        guests.test_most_operations_need_no_event_loop_and_all_are_counted
+        caller_io.test_most_operations_need_no_event_loop_and_all_are_counted
     )
 
     def test_results_are_right_while_guests_are_evicted(self, setup, monkeypatch):
@@ -220,7 +222,9 @@ class TestGuests:
         for number in range(200):
             written = setup.client.put("key", b"%d" % number)
             loop = setup.inner.background.loop
-            loop.call_soon_threadsafe(loop.call_later, 0.001, int)  # ends a later call's lease
+            loop.call_soon_threadsafe(
+                loop.call_later, 0.001, int
+            )  # ends a later call's inline serving
             assert setup.client.get("key").context == written.context
 
 
@@ -233,13 +237,13 @@ class TestPythonCipher:
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
             for _ in range(30):
-                assert setup.client.put("key", b"").context and not setup.has_loan
+                assert setup.client.put("key", b"").context and not setup.has_socket
         finally:
             setup.close()
 
     def test_guests_are_not_admitted(self, tmp_path, encrypted, monkeypatch):
-        monkeypatch.setattr(guests, "wait", lambda condition: None)
+        monkeypatch.setattr(caller_io, "wait", lambda condition: None)
         with Threaded(tmp_path, nodes=3, coordinators=0) as threaded:
-            setup = guests.Setup(threaded)
+            setup = caller_io.Setup(threaded)
             with setup.client:
                 assert all(setup.adopted(setup.client.get, "key") for _ in range(20))
