@@ -10,18 +10,24 @@ run := .venv/bin/python -m
 # Use at most four workers, because each spends several seconds on imports. With `worksteal`, the
 # tests of a file mostly run in the same worker and share their fixtures.
 spread := -n auto --maxprocesses 4 --dist worksteal
-simulations := tests/sim tests/core/exact
+extended := -m 'extended and not (ray or slow)'
+simulations := tests/sim tests/core/exact $(wildcard tests/*/sim)
+# Tests with Ray run one at a time, because their time-outs are sensitive to load.
+on_ray := RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow'
+first_on_ray := tests/actors/test_life.py
 seeds ?= 20000
 cut ?= 12
 ray ?= 2.49.0
 python ?= python3.13
 
-.PHONY: help demo test check ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help demo test test-all check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linter, mypy and all but the slow tests (about 25 minutes)'
-	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
+	@echo 'make test          run the linters and most tests, some on Ray (under 5 minutes)'
+	@echo 'make test-all      run the remaining tests, except those of make soak (15 minutes)'
+	@echo 'make check         run the linters and the quick tests of the core (2 minutes)'
+	@echo 'make format        format the Python and C code'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
 	@echo 'make sanitize      run the tests of the C code with assertions, ASan and UBSan'
@@ -36,19 +42,20 @@ help:
 demo: setup
 	@.venv/bin/dynamo-ray demo
 
-# Tests with Ray run one at a time, because their time-outs are sensitive to load. They often wait.
-# Simulations use the idle time of both stages, at the lowest priority: no delay changes a result.
 test: lint
+	@$(run) pytest $(spread) -m 'not (ray or extended or slow)'
+	@$(on_ray) $(first_on_ray)
+
+# Simulations use the idle time of both stages, at the lowest priority: no delay changes a result.
+test-all: setup
 	@mkdir -p build
-	@nice -n 19 $(run) pytest -m 'not slow' --timeout 900 $(simulations) >build/simulations.log 2>&1 & \
-	$(run) pytest $(spread) -m 'not ray and not slow' $(addprefix --ignore ,$(simulations)) && \
-	RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow' || { kill -INT $$!; wait; exit 1; }; \
+	@nice -n 19 $(run) pytest $(extended) --timeout 900 $(simulations) >build/simulations.log 2>&1 & \
+	$(run) pytest $(spread) $(extended) $(addprefix --ignore ,$(simulations)) && \
+	$(on_ray) $(addprefix --deselect ,$(first_on_ray)) || { kill -INT $$!; wait; exit 1; }; \
 	wait $$!; status=$$?; cat build/simulations.log; exit $$status
 
-# A quick subset: the core, the wire protocol, and the simulator without its random seeds.
 check: lint
-	@$(run) pytest $(spread) -m 'not slow' tests/core tests/sim --ignore tests/sim/test_seeds.py \
-		tests/wire tests/architecture
+	@$(run) pytest $(spread) -m 'not (extended or slow)' tests/architecture tests/core tests/sim
 
 ray-test: setup
 	@.ci/with-ray $(ray)
@@ -61,7 +68,12 @@ sanitize: setup
 
 lint: setup
 	@$(run) ruff check --quiet --output-format concise .
+	@$(run) ruff format --check --quiet .
 	@$(run) mypy
+
+format: setup
+	@$(run) ruff check --quiet --select I --fix .
+	@$(run) ruff format --quiet .
 
 bench: setup
 	@$(run) benchmarks.failover
@@ -75,7 +87,7 @@ cluster-test: setup
 	@DYNAMO_RAY_CUT_S=$(cut) $(run) pytest tests/system/machines
 
 redis-test: setup
-	@$(run) tests.redis_clients
+	@$(run) tests.system.redis_clients
 
 soak: setup
 	@HYPOTHESIS_PROFILE=soak $(run) pytest --seeds $(seeds) --timeout 14400
