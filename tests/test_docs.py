@@ -22,6 +22,7 @@ import yaml
 
 import dynamo_ray
 from cli.main import _application
+from docs import generate_api
 from dynamo_ray.core.membership.machines import MACHINE, ZONE
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
@@ -38,10 +39,11 @@ ROOT = Path(__file__).resolve().parents[1]
 DATA = "/var/lib/dynamo_ray"
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text("utf-8")
-    for path in (*sorted((ROOT / "docs").rglob("*.md")), ROOT / "README.md", ROOT / "CHANGELOG.md")
+    for pattern in ("*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md")
+    for path in sorted(ROOT.glob(pattern))
 }
 README = PAGES["README.md"]
-GUIDE = "".join(PAGES[f"docs/using/{page}.md"] for page in ("guide", "exact", "shared"))
+API = PAGES["docs/reference/api.md"]
 SETTINGS = PAGES["docs/reference/settings.md"]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -65,17 +67,27 @@ def rows(table: str) -> Iterator[list[str]]:
 # ---- names and numbers
 
 
+def api_section(name: str) -> str:
+    return API.split(f"\n### {name}\n")[1].split("\n##")[0]
+
+
+def test_api_reference_is_current() -> None:
+    is_current = generate_api.page() == API  # a diff of the whole page would be slow
+    assert is_current, "run `make docs`"
+
+
 @pytest.mark.parametrize("name", dynamo_ray.__all__)
 def test_every_public_name_is_documented(name: str) -> None:
-    assert re.search(rf"\b{name}\b", GUIDE + README)
+    assert re.search(r"^(?!Derives from|Members without)[A-Z`].*\.$", api_section(name), re.M)
 
 
 @pytest.mark.parametrize(
     "kind", [dynamo_ray.Client, dynamo_ray.Cluster, dynamo_ray.Found, dynamo_ray.ExactKeys]
 )
 def test_every_public_member_is_documented(kind: type) -> None:
-    names = {name for name in vars(kind) if not name.startswith("_")} - {"ask"}
-    assert {name for name in names if not re.search(rf"\b{name}\b", GUIDE + README)} == set()
+    names = {name for name in dir(kind) if not name.startswith("_")} - {"ask", "all_of"}
+    described = re.findall(r"^- `(\w+).*`(?::|\n\n ) \S", api_section(kind.__name__), re.M)
+    assert names - set(described) == set()
 
 
 def test_every_field_of_a_status_is_explained() -> None:
@@ -106,11 +118,12 @@ def test_every_environment_variable_is_documented() -> None:
 
 
 def test_guards_table_matches_tests(rewrite: bool) -> None:
-    """faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
-    cells = [
-        [guard.rule, guard.name, as_words(guard.tape.__name__), " ".join(guard.caught_by)]
-        for guard in GUARDS
-    ]
+    """`pytest tests/test_docs.py --rewrite` updates the table."""
+    cells = []
+    for rule in sorted({guard.rule for guard in GUARDS}):
+        guards = [guard for guard in GUARDS if guard.rule == rule]
+        checkers = sorted({name for guard in guards for name in guard.caught_by})
+        cells.append([rule, str(len(guards)), ", ".join(checkers)])
     page = PAGES["docs/operating/faults.md"]
     table = between(page, "guards")
     if rewrite:
@@ -132,11 +145,6 @@ def test_drills_table_matches_existing_drills() -> None:
     for fault, *_, lost in table:
         assert f'"{fault}"' in drills, fault
         assert lost == "0"
-
-
-def as_words(name: str) -> str:
-    """Turn a function name into words separated by spaces."""
-    return name.replace("stand_in", "stand-in").replace("_", " ")
 
 
 def test_every_checker_of_the_simulator_is_explained() -> None:
@@ -214,6 +222,19 @@ def test_links_have_existing_targets(page: str) -> None:
         assert file.exists(), f"{page} links to {target}"
         if anchor:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
+
+
+def test_contents_list_every_page() -> None:
+    listed = {f"docs/{path}" for path in re.findall(r"\]\((.+?)\)", PAGES["docs/README.md"])}
+    assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
+
+
+def test_pages_named_in_code_and_messages_exist() -> None:
+    folders = "dynamo_ray", "cli", "benchmarks", "examples", "docs"
+    for file in (*ROOT.iterdir(), *(x for name in folders for x in (ROOT / name).rglob("*"))):
+        if file.suffix in (".py", ".c", ".h", ".yml", ".yaml", ".md"):
+            named = set(re.findall(r"\bdocs/[\w/]+\.md", file.read_text("utf-8")))
+            assert named <= PAGES.keys(), file
 
 
 def anchors(text: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""The format of the objects codec, which docs/using/codecs.md specifies.
+"""The format of the objects codec, which docs/internals/formats.md specifies.
 
 A value is a header, a msgpack document, and the buffers of its arrays and tables. The buffers are
 outside the document so that they are copied only once.

@@ -17,14 +17,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value | humanizePercentage }} of operations fail or are refused"
-          runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact."
       - alert: DynamoPartitionsWithoutQuorum
         expr: dynamo_partitions_without_quorum > 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value }} partitions have too few owners up for a read quorum"
-          runbook: "docs/operating/monitoring.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: start the nodes that are down. If a node is permanently lost, see docs/operating/nodes.md."
       - alert: DynamoNobodyAnswers
         expr: >-
           count by (cluster) (last_over_time(dynamo_member_up[1d])) unless count by (cluster) (dynamo_member_up)
@@ -33,7 +33,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running or cannot reach any member"
-          runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+          runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: dynamo_ray_ticket
     rules:
       - alert: DynamoRequestsSlow
@@ -49,7 +49,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is down, although Ray normally restarts a member within seconds"
-          runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoMemberRestarts
         expr: resets(dynamo_loop_busy_seconds_total[1h]) > 3
         labels: {severity: ticket}
@@ -133,11 +133,11 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The Redis port of cluster {{ $labels.cluster }} is not served as configured"
-          runbook: "docs/operating/running.md, section Redis port: `dynamo-ray redis` shows the cause."
+          runbook: "docs/operating/troubleshooting.md, section Redis port: `dynamo-ray redis` shows the cause."
       - alert: DynamoVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (dynamo_build_info)) > 1
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "The members of cluster {{ $labels.cluster }} run {{ $value }} different releases; finish the upgrade"
-          runbook: "docs/operating/upgrading.md, section Problems."
+          runbook: "docs/operating/troubleshooting.md, section Upgrades."

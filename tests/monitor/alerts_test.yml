@@ -55,21 +55,21 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 0.4975% of operations fail or are refused"
-              runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact."
       - eval_time: 8m
         alertname: DynamoPartitionsWithoutQuorum
         exp_alerts:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 4 partitions have too few owners up for a read quorum"
-              runbook: "docs/operating/monitoring.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: start the nodes that are down. If a node is permanently lost, see docs/operating/nodes.md."
       - eval_time: 15m
         alertname: DynamoMemberAway
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c is down, although Ray normally restarts a member within seconds"
-              runbook: "docs/operating/monitoring.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: the metrics of one cluster stop while those of another continue
     interval: 15s
     input_series:
@@ -83,7 +83,7 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
-              runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: no metrics were ever scraped
     interval: 15s
     input_series: []
@@ -94,7 +94,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "No metrics received: `dynamo-ray metrics` is not running or cannot reach any member"
-              runbook: "docs/reference/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: alerts that are not urgent
     interval: 1m
     input_series:
@@ -143,7 +143,7 @@ tests:
           - exp_labels: {cluster: c, severity: ticket}
             exp_annotations:
               summary: "The members of cluster c run 2 different releases; finish the upgrade"
-              runbook: "docs/operating/upgrading.md, section Problems."
+              runbook: "docs/operating/troubleshooting.md, section Upgrades."
   - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
     interval: 15s
     input_series:

@@ -1,7 +1,7 @@
 """The stored form of a thread: a log of entries, of which the newest are in the thread's head.
 
 A thread changes only by a conditional write of its head. Older entries are in pages, and large
-values in pieces; both are immutable. Keep this module and docs/using/langgraph.md in step: any
+values in pieces; both are immutable. Keep this module and docs/internals/formats.md in step: any
 change to the encoding needs a new FORMAT, and the earlier ones must stay readable.
 """
 
