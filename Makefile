@@ -20,7 +20,7 @@ cut ?= 12
 ray ?= 2.49.0
 python ?= python3.13
 
-.PHONY: help demo test test-all check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help docs demo test test-all check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
@@ -36,6 +36,7 @@ help:
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
 	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters (overnight)'
+	@echo 'make docs          generate docs/reference/api.md from the docstrings'
 	@echo 'make wheel         build a manylinux wheel and a source archive in build/packages'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
@@ -74,6 +75,9 @@ lint: setup
 format: setup
 	@$(run) ruff check --quiet --select I --fix .
 	@$(run) ruff format --quiet .
+
+docs: setup
+	@$(run) docs.generate_api
 
 bench: setup
 	@$(run) benchmarks.failover
