@@ -254,16 +254,14 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert (ROOT / "dynamo_ray" / path).exists(), f"{page} names {path}"
 
 
-def test_each_promise_each_rule_and_each_invariant_names_its_test() -> None:
-    promises = README.split("## Promises")[1].split("\n## ")[0]
-    rules, invariants = (
-        PAGES["docs/internals/architecture.md"].split("## Rules that")[1].split("\n## ")[:2]
-    )
-    assert all("`tests/" in rule for rule in rules.split("\n- **")[1:])
-    for table, least in ((promises, 5), (invariants, 20)):
-        held = [row[-1] for row in rows(table)]
-        assert len(held) >= least
-        assert all("tests/" in cell for cell in held)
+def test_each_promise_and_each_rule_names_its_test() -> None:
+    text, table = PAGES["docs/internals/invariants.md"].split("## Promises")
+    rules = re.split(r"\n(?:- \*\*|### )", text)[1:]
+    assert len(rules) >= 30
+    assert [rule for rule in rules if "`tests/" not in rule] == []
+    promises = re.findall(r"^- \*\*(.+?)\.?\*\*", README.split("## Promises")[1], re.MULTILINE)
+    assert len(promises) >= 5
+    assert [promise for promise, tests in rows(table) if "`tests/" in tests] == promises
 
 
 def test_every_page_starts_with_title() -> None:
