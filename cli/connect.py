@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 TOKEN_VARIABLE = "DYNAMO_RAY_TOKEN"
 
 
-class Connection(NamedTuple):
+class ClusterAccess(NamedTuple):
     client: AsyncClient
     credentials: Any
 
@@ -53,13 +53,13 @@ def name_of(target: Target) -> str:
 
 
 @asynccontextmanager
-async def connected(target: Target, members_only: bool = False) -> AsyncIterator[Connection]:
+async def connected(target: Target, members_only: bool = False) -> AsyncIterator[ClusterAccess]:
     """Yield a connection to the target cluster, and close it on exit."""
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
     client, token = await open_with_token(connect_args(target), members_only)
     try:
-        yield Connection(client, credentials_of(token))
+        yield ClusterAccess(client, credentials_of(token))
     finally:
         await client.close(0.2)
 

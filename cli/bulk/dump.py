@@ -16,7 +16,7 @@ import typer
 
 from .. import render
 from ..add_ons.shared import _shown
-from ..connect import Connection, connected
+from ..connect import ClusterAccess, connected
 from ..escaping import json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
@@ -126,7 +126,7 @@ class Selection(NamedTuple):
 
 
 async def _dump_to(
-    path: Path | None, connection: Connection, counts: dict[str, int], selection: Selection
+    path: Path | None, connection: ClusterAccess, counts: dict[str, int], selection: Selection
 ) -> int:
     """Dump the selected keys to `path` (None for stdout), adding the totals to `counts`.
 
@@ -160,7 +160,7 @@ async def _dump_to(
 
 
 async def _write_dump(
-    sink: Sink, connection: Connection, counts: dict[str, int], selection: Selection
+    sink: Sink, connection: ClusterAccess, counts: dict[str, int], selection: Selection
 ) -> int:
     from dynamo_ray.admin.scan import open_reader
 
@@ -189,7 +189,7 @@ async def _write_dump(
 
 
 def _pages(
-    reader: Reader, connection: Connection, selection: Selection
+    reader: Reader, connection: ClusterAccess, selection: Selection
 ) -> Callable[[int], AsyncIterator[Any]]:
     if not selection.exact:
         return lambda partition: reader.states(partition, selection.prefix)
@@ -199,7 +199,7 @@ def _pages(
     return lambda partition: rows_of(reader, values, partition)
 
 
-async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
+async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
     from dynamo_ray.core.scan.listing import ExactRow
 
     rows: list[ExactRow] = []

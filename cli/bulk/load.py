@@ -18,7 +18,7 @@ from dynamo_ray.profiles.files import load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing
 
 from .. import render
-from ..connect import Connection, connected
+from ..connect import ClusterAccess, connected
 from ..exits import CommandError, Exit, exit_status_of
 from ..keys import exact as exactly
 from ..options import (
@@ -169,7 +169,7 @@ async def load(
         raise SystemExit(Exit.FAILED)
 
 
-def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Source:
+def _source(path: Path, rows: Rows, exact: bool, connection: ClusterAccess) -> Source:
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
     from .part_files import open_source

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from .. import render
-from ..connect import Connection, connected
+from ..connect import ClusterAccess, connected
 from ..exits import CommandError, Exit
 from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_bytes, option
 
@@ -59,7 +59,7 @@ async def keys(
         )
 
 
-def key_space(connection: Connection, exact: bool) -> Any:
+def key_space(connection: ClusterAccess, exact: bool) -> Any:
     return connection.client.exact if exact else connection.client
 
 

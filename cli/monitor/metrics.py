@@ -51,7 +51,7 @@ async def metrics(
             resources.files("dynamo_ray.monitor").joinpath("alerts.yml").read_text("utf-8"), end=""
         )
     elif show_token:
-        print(await watch_token(target))
+        print(await monitor_token(target))
     elif listen is not None:
         await _serve(target, *parse_listen(listen))
     else:
@@ -98,7 +98,7 @@ async def _print(target: Target) -> None:
             print(escaped(render_metrics(await collector.poll(TIMEOUT_S))), end="")
 
 
-async def watch_token(target: Target) -> str:
+async def monitor_token(target: Target) -> str:
     from dynamo_ray.cluster.connecting import open_with_token
     from dynamo_ray.monitor.access import token_for
 

@@ -15,7 +15,7 @@ from dynamo_ray.monitor.formatting import duration, pluralize, size
 from ..escaping import escaped
 
 if TYPE_CHECKING:
-    from dynamo_ray.monitor.history import Run
+    from dynamo_ray.monitor.history import StatePeriod
     from dynamo_ray.monitor.summary import MemberRow, Summary
 
 SHOWN_S, MIN_SHOWN_S, LATE_S = 120.0, 30.0, 2.0
@@ -39,7 +39,7 @@ AXIS = 32
 UNKNOWN = "–"
 
 Columns = Mapping[str, Sequence[float | None]]
-Runs = Mapping[str, Sequence["Run"]]
+Runs = Mapping[str, Sequence["StatePeriod"]]
 StyledText = tuple[str, str]
 
 
@@ -254,7 +254,7 @@ def _member(
     return [*line, ("  ", ""), *_track(runs.get(row.name, ()), axis)]
 
 
-def _track(runs: Sequence[Run], axis: Axis) -> list[StyledText]:
+def _track(runs: Sequence[StatePeriod], axis: Axis) -> list[StyledText]:
     """Draw a member's up/down history as a timeline. Even a brief outage gets a whole character."""
     states = [""] * axis.width
     for place, run in enumerate(runs):

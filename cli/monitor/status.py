@@ -14,7 +14,7 @@ from dynamo_ray.profiles.files import load_profile
 
 from .. import render
 from ..add_ons import redis_port
-from ..connect import Connection, connected
+from ..connect import ClusterAccess, connected
 from ..exits import Exit
 from ..options import JSON, Target, option
 from .status_warnings import have_exact, names_by_encryption, warnings_of, why_down
@@ -65,7 +65,7 @@ async def status(
         raise SystemExit(Exit.DEGRADED)
 
 
-async def _fetch_status(connection: Connection) -> tuple[Status, dict[int, int]]:
+async def _fetch_status(connection: ClusterAccess) -> tuple[Status, dict[int, int]]:
     known = await connection.status()
     placed = connection.client.session.placement().ring
     names = {member.node: member.name for member in placed.members}

@@ -39,7 +39,7 @@ async def top(target: Target) -> None:
     async with connected(target, members_only=True) as connection:
         with closing(Collector(connection.client.session, connection.credentials)) as collector:
             if sys.stdout.isatty():
-                await _watch(collector, history)
+                await _monitor(collector, history)
             else:
                 await _print_once(collector, history)
 
@@ -52,7 +52,7 @@ async def _print_once(collector: Collector, history: History) -> None:
         print(text.plain)
 
 
-async def _watch(collector: Collector, history: History) -> None:
+async def _monitor(collector: Collector, history: History) -> None:
     from rich.console import Console
 
     # Ignore $COLUMNS and $LINES, which become outdated when the terminal is resized.

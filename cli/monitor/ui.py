@@ -17,7 +17,7 @@ from .. import render
 from ..connect import connected
 from ..options import Target, flag, option
 from .metrics import PORT as METRICS_PORT
-from .metrics import opener, parse_listen, watch_token
+from .metrics import monitor_token, opener, parse_listen
 
 if TYPE_CHECKING:
     from dynamo_ray.monitor.polling import Connector
@@ -39,7 +39,7 @@ async def ui(
 ) -> None:
     """Serve a live, read-only monitoring page for the cluster, and print its URL."""
     place = parse_listen(listen) if listen is not None else None
-    token = await watch_token(target)  # the printed link contains it
+    token = await monitor_token(target)  # the printed link contains it
     async with connected(target, members_only=True) as connection:
         name = connection.client.session.config.name
     ended = asyncio.Event()

@@ -107,7 +107,7 @@ def _snapshot_as_json(summary: DirectorySummary) -> dict[str, Any] | None:
         "number": generation.number,
         "position": generation.position,
         "files": len(generation.files),
-        "records": sum(seal.records for seal in generation.files.values()),
+        "records": sum(file.records for file in generation.files.values()),
         "bytes": summary.snapshot_bytes,
         "age_ms": summary.snapshot_age_ms,
     }
@@ -192,56 +192,56 @@ def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
     """Check all checksums and key states in DIR. Exits with code 9 if anything is damaged."""
     from dynamo_ray.cluster import offline
 
-    verdicts = []
+    checks = []
     for place in offline.node_dirs(folder):
         render.log(f"reading {place.folder} …", "dim")
-        verdicts.append(offline.verify(place))
+        checks.append(offline.verify(place))
     if as_json:
-        nodes = [_verdict_as_json(verdict) for verdict in verdicts]
+        nodes = [_check_as_json(check) for check in checks]
         render.show_json({"schema": "dynamo_ray.data_verify/1", "nodes": nodes})
     else:
-        for verdict in verdicts:
-            _show_verdict(verdict)
-    if not all(verdict.is_clean for verdict in verdicts):
+        for check in checks:
+            _show_check(check)
+    if not all(check.is_clean for check in checks):
         command = f"dynamo-ray data repair {shlex.quote(str(folder))}"
         render.log(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
-    _exit_if_damaged(verdicts)
+    _exit_if_damaged(checks)
 
 
-def _exit_if_damaged(verdicts: list[DirectoryCheck]) -> None:
-    if not all(verdict.is_clean for verdict in verdicts):
+def _exit_if_damaged(checks: list[DirectoryCheck]) -> None:
+    if not all(check.is_clean for check in checks):
         raise SystemExit(Exit.DEGRADED)
 
 
-def _verdict_as_json(verdict: DirectoryCheck) -> dict[str, Any]:
+def _check_as_json(check: DirectoryCheck) -> dict[str, Any]:
     return {
-        "directory": str(verdict.place.folder),
-        "clean": verdict.is_clean,
-        "refused": verdict.refused or None,
-        "damages": [{**one._asdict(), "at_a_start": one.consequence} for one in verdict.damages],
-        "torn_bytes": verdict.torn_bytes,
-        "doubted": verdict.doubted,
-        "records": verdict.records,
-        "notes": verdict.notes,
-        "strangers": verdict.strangers,
+        "directory": str(check.place.folder),
+        "clean": check.is_clean,
+        "refused": check.refused or None,
+        "damages": [{**one._asdict(), "at_a_start": one.consequence} for one in check.damages],
+        "torn_bytes": check.torn_bytes,
+        "doubted": check.doubted,
+        "records": check.records,
+        "notes": check.notes,
+        "strangers": check.strangers,
     }
 
 
-def _show_verdict(verdict: DirectoryCheck) -> None:
-    state = "clean" if verdict.is_clean else f"damaged in {len(verdict.damages)} place(s)"
-    style = "green" if verdict.is_clean else "red"
-    render.show(f"{verdict.place.folder}: {state}, {verdict.records:,} records read", style)
-    for one in verdict.damages:
+def _show_check(check: DirectoryCheck) -> None:
+    state = "clean" if check.is_clean else f"damaged in {len(check.damages)} place(s)"
+    style = "green" if check.is_clean else "red"
+    render.show(f"{check.place.folder}: {state}, {check.records:,} records read", style)
+    for one in check.damages:
         where = f"{one.path} at {one.start}..{one.end}" if one.end else one.path
         render.show(f"  {where}: {one.what}")
         render.show(f"    at a start {one.consequence}")
-    reported = {one.what for one in verdict.damages}
-    for note in verdict.notes:
+    reported = {one.what for one in check.damages}
+    for note in check.notes:
         if note not in reported:
             render.show(f"  {note}", "dim")
-    if verdict.doubted and verdict.is_clean:
-        render.show(f"  {verdict.doubted} partitions wait to be compared with the other owners")
-    for name in verdict.strangers:
+    if check.doubted and check.is_clean:
+        render.show(f"  {check.doubted} partitions wait to be compared with the other owners")
+    for name in check.strangers:
         render.show(f"  {name} does not belong to a node, and is ignored", "dim")
 
 
@@ -259,9 +259,9 @@ def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
     plans = {place: offline.plan(place) for place in damaged}
     lines = [line for place, acts in plans.items() for line in _lines(place, acts)]
     proceed = confirmed(change, "\n".join(lines))
-    verdicts = [offline.repair(place) for place in damaged] if proceed else []
-    _show_repaired(verdicts, plans, as_json)
-    _exit_if_damaged(verdicts)
+    checks = [offline.repair(place) for place in damaged] if proceed else []
+    _show_repaired(checks, plans, as_json)
+    _exit_if_damaged(checks)
 
 
 def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
@@ -282,15 +282,15 @@ def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
 
 
 def _show_repaired(
-    verdicts: list[DirectoryCheck], plans: dict[NodeDir, list[FileChange]], as_json: bool
+    checks: list[DirectoryCheck], plans: dict[NodeDir, list[FileChange]], as_json: bool
 ) -> None:
     if as_json:
         nodes = [
             {"directory": str(place.folder), "acts": [act._asdict() for act in acts]}
             for place, acts in plans.items()
         ]
-        left = [_verdict_as_json(verdict) for verdict in verdicts]
+        left = [_check_as_json(check) for check in checks]
         render.show_json({"schema": "dynamo_ray.data_repair/1", "nodes": nodes, "verified": left})
         return
-    for verdict in verdicts:
-        _show_verdict(verdict)
+    for check in checks:
+        _show_check(check)

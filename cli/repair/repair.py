@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from .. import render
 from ..attach import internals_of
 from ..confirm import confirmed
-from ..connect import Connection, connected, name_of
+from ..connect import ClusterAccess, connected, name_of
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, NAME, Change, Target, option
 
@@ -142,7 +142,7 @@ def _status_row(node: NodeStatus) -> tuple[str, ...]:
     )
 
 
-def check_partition(connection: Connection, partition: int | None) -> None:
+def check_partition(connection: ClusterAccess, partition: int | None) -> None:
     q = connection.client.session.config.settings.partitions
     if partition is not None and partition >= q:
         raise UsageError(f"--partition must be between 0 and {q - 1}, not {partition}")

@@ -104,8 +104,8 @@ def opened(where: str) -> tuple[Folder, Backup]:
 def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str, str]:
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
-    for path, seal, problem in archive.verify(folder, backup):
-        done, keys, size = done + 1, keys + seal.records, size + seal.size
+    for path, file, problem in archive.verify(folder, backup):
+        done, keys, size = done + 1, keys + file.records, size + file.size
         on_progress(done, files, keys, size)
         if problem:
             damaged[path] = problem

@@ -136,11 +136,11 @@ class Reader:
         await self._nodes.reach(nodes)
         return nodes[ring.copies :], nodes[: ring.copies], ring.epoch_of(partition)
 
-    def _check_complete(self, partition: int, swept: ScanDone) -> None:
-        self.missing |= swept.missing
+    def _check_complete(self, partition: int, done: ScanDone) -> None:
+        self.missing |= done.missing
         nodes, w = len(self._members), self.config.settings.w
-        if len(swept.missing) >= w:
-            answered, needed = nodes - len(swept.missing), nodes - w + 1
+        if len(done.missing) >= w:
+            answered, needed = nodes - len(done.missing), nodes - w + 1
             text = (
                 f"{answered} of {nodes} nodes returned all their data for partition {partition};"
                 f" with fewer than {needed}, a write acknowledged by {w} may be missing"

@@ -152,7 +152,7 @@ def read_dataset(
     if schema is not None and not (names and isinstance(schema, pa.Schema)):
         raise BadRequestError("schema must be a pyarrow.Schema, and needs key= to read whole rows")
     read = ReadSpec(
-        arguments := reachable_way(cluster, address, token), siblings, codec, key_prefix
+        arguments := arguments_for_tasks(cluster, address, token), siblings, codec, key_prefix
     )
     from dynamo_ray.actors.datasets import dataset_of
 
@@ -202,7 +202,7 @@ def write_dataset(
     if names and columns != KEY_AND_VALUE:
         raise BadRequestError("pass key= to store whole rows, or columns= for one column, not both")
     check_dataset(dataset, columns, codec is not None, names)
-    arguments = reachable_way(cluster, address, token)
+    arguments = arguments_for_tasks(cluster, address, token)
     writing = WriteSpec(arguments, columns, codec, options, key_prefix, names)
     from dynamo_ray.actors.datasets import write_to
 
@@ -373,7 +373,7 @@ def _is_wrong_type(kind: Any, wanted: frozenset[str]) -> bool:
     return not pa.types.is_null(kind) and str(kind).partition("[")[0] not in wanted
 
 
-def reachable_way(
+def arguments_for_tasks(
     cluster: str | None, address: str | Sequence[str] | None, token: str | None
 ) -> ConnectArguments:
     arguments = connect_args(cluster, address, token, None, "server", "wire", {})

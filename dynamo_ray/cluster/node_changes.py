@@ -472,7 +472,7 @@ class NodeChanges:
         dry_run: bool = False,
         wait_s: float = 600.0,
     ) -> Restart:
-        """Change settings by a rolling restart, also for later starts; see docs/reference/settings.md.
+        """Change settings by a rolling restart, also for later starts (docs/reference/settings.md).
 
         The settings are given as in `start`, and those that depend on them rise with them. A change
         that weakens a guarantee needs `force`. After an interruption or an error, call it again.

@@ -129,8 +129,8 @@ def _check_spread(change: Plan, old: Member, new: Member, states: States) -> Non
         return
     raise BadRequestError(
         f"replacing node {old.name!r} on the machines that are up would put two copies of a key"
-        f" {shared}; start Ray on {where} with the label {MACHINE} (docs/operating/machines.md; --spread"
-        " needs no label), or force the change (--force, or force=True)"
+        f" {shared}; start Ray on {where} with the label {MACHINE} (docs/operating/machines.md;"
+        " --spread needs no label), or force the change (--force, or force=True)"
     )
 
 

@@ -146,7 +146,7 @@ def inspect(place: NodeDir) -> DirectorySummary:
         generation = examined.found.generation
         age, size = None, 0
         if generation is not None:
-            size = sum(seal.size for seal in generation.files.values())
+            size = sum(file.size for file in generation.files.values())
             path = f"{directory(generation.number)}/{MANIFEST}"
             age = max(0, opening.now_ms - disk.mtime_ms(path))
         return DirectorySummary(

@@ -19,7 +19,7 @@ from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
 from dynamo_ray.client.retries import retried
 from dynamo_ray.cluster.connecting import ConnectArguments, open_async
-from dynamo_ray.cluster.datasets import missing_column, reachable_way
+from dynamo_ray.cluster.datasets import arguments_for_tasks, missing_column
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.first_seen.client import PreparedCall, digests_of, prepare_call
@@ -55,7 +55,7 @@ def drop_seen(
     if not isinstance(column, str):
         raise WrongTypeError(f"column must be the name of one column, not {column!r}")
     call = prepare_call([], name, call_id)
-    way = reachable_way(cluster, address, token)
+    arguments = arguments_for_tasks(cluster, address, token)
     rows = dataset.materialize()
     if not (count := rows.count()):
         return rows
@@ -70,7 +70,7 @@ def drop_seen(
         .map_groups(distinct_rows, batch_format="pyarrow")
         .materialize()
     )
-    return distinct.map_batches(unseen_rows, fn_args=(way, call), **whole_blocks)
+    return distinct.map_batches(unseen_rows, fn_args=(arguments, call), **whole_blocks)
 
 
 def hashed_rows(rows: pa.Table, column: str, groups: int) -> pa.Table:
@@ -90,14 +90,14 @@ def distinct_rows(rows: pa.Table) -> pa.Table:
     return rows.take(pa.array([places[digest] for digest in sorted(places)], pa.int64()))
 
 
-def unseen_rows(rows: pa.Table, way: ConnectArguments, call: PreparedCall) -> pa.Table:
+def unseen_rows(rows: pa.Table, arguments: ConnectArguments, call: PreparedCall) -> pa.Table:
     """Keep the rows whose keys belong to `call`, which adds those that are new."""
-    flags = asyncio.run(_add_keys(way, call._replace(digests=rows[DIGEST].to_pylist())))
+    flags = asyncio.run(_add_keys(arguments, call._replace(digests=rows[DIGEST].to_pylist())))
     return rows.drop_columns([DIGEST, GROUP]).filter(pa.array(flags, pa.bool_()))
 
 
-async def _add_keys(way: ConnectArguments, call: PreparedCall) -> list[bool]:
-    client = await open_async(way)
+async def _add_keys(arguments: ConnectArguments, call: PreparedCall) -> list[bool]:
+    client = await open_async(arguments)
     try:
         return await retried(
             lambda: client.exact._first_seen(call, None), Backoff(PAUSE_S), RETRY_FOR_S

@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from dynamo_ray.monitor.formatting import duration, join_names, pluralize
-from dynamo_ray.monitor.history import History, Run
+from dynamo_ray.monitor.history import History, StatePeriod
 
 AWAY = ("down", "recovering", "silent")
 GONE = ("left", "removed")
@@ -125,15 +125,15 @@ def states_in(history: History) -> dict[str, str]:
     return {name: _debounced(history, history.runs[name])[-1].state for name in names}
 
 
-def runs_in(history: History) -> dict[str, list[Run]]:
+def runs_in(history: History) -> dict[str, list[StatePeriod]]:
     """Return, for each member, the list of periods in which its state stayed the same."""
     return {member: _debounced(history, runs) for member, runs in history.runs.items()}
 
 
-def _debounced(history: History, runs: Iterable[Run]) -> list[Run]:
+def _debounced(history: History, runs: Iterable[StatePeriod]) -> list[StatePeriod]:
     now = history.latest.at if history.latest is not None else 0.0
-    found: list[Run] = []
-    for run, after in pairwise([*runs, Run(now, "")]):
+    found: list[StatePeriod] = []
+    for run, after in pairwise([*runs, StatePeriod(now, "")]):
         is_short = run.state in LATE and after.at - run.at < LATE_S
         if is_short and run.state == "silent" and after.state == "down":
             # A killed process seems hung until the kernel frees its memory and closes its sockets.
@@ -145,7 +145,7 @@ def _debounced(history: History, runs: Iterable[Run]) -> list[Run]:
     return found
 
 
-def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Event]:
+def _of_member(member: str, runs: Sequence[StatePeriod], began_at: float) -> Iterator[Event]:
     who = (member,)
     if runs[0].at > began_at + MERGE_WINDOW_S:
         yield Event(runs[0].at, "joined", who)
@@ -175,7 +175,7 @@ def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Ev
                 yield Event(run.at, "room", who)
 
 
-def _outage_cause(runs: Sequence[Run], place: int) -> str:
+def _outage_cause(runs: Sequence[StatePeriod], place: int) -> str:
     if runs[place].state == "silent":
         return "hangs"
     before = next((run.pid for run in reversed(runs[:place]) if run.pid), 0)
@@ -190,7 +190,7 @@ def _catch_ups(history: History) -> Iterator[Event]:
     for member, runs in history.runs.items():
         away = [
             (run.at, after.at)
-            for run, after in pairwise([*runs, Run(inf, "")])
+            for run, after in pairwise([*runs, StatePeriod(inf, "")])
             if run.state in AWAY
         ]
         if away:

@@ -28,7 +28,7 @@ LONG_RECOVERY_S = 1.0
 ProcessId = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
 
 
-class Run(NamedTuple):
+class StatePeriod(NamedTuple):
     """A period, starting at time `at`, in which a member's state and process did not change."""
 
     at: float
@@ -46,7 +46,7 @@ class History:
 
     def _reset(self) -> None:
         self.latest: Sample | None = None
-        self.runs: dict[str, deque[Run]] = {}
+        self.runs: dict[str, deque[StatePeriod]] = {}
         # (time, {number of owners up: number of partitions}), appended whenever the counts change
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
         self._parts: deque[Block] = deque()
@@ -186,12 +186,12 @@ class History:
             self._backfill_recovery(node, sample.at)
         for name, (state, pid, incarnation) in now.items():
             runs = self.runs.setdefault(name, deque())
-            run = Run(sample.at, state.partition(" ")[0], pid, incarnation)
+            run = StatePeriod(sample.at, state.partition(" ")[0], pid, incarnation)
             if not runs or runs[-1][1:] != run[1:]:
                 runs.append(run)
         for name in self.runs.keys() - now.keys():
             if self.runs[name][-1].state != LEFT:
-                self.runs[name].append(Run(sample.at, LEFT))
+                self.runs[name].append(StatePeriod(sample.at, LEFT))
         before, self._processes = (
             self._processes,
             {name: process for name, process in processes.items() if process[0]},
@@ -208,7 +208,7 @@ class History:
         runs, seconds = self.runs.get(node.name), node.recovery.get("seconds", 0.0)
         if node.pid and runs and runs[-1].state == "down" and seconds >= LONG_RECOVERY_S:
             if all(run.incarnation != node.incarnation for run in runs):
-                runs.append(Run(max(runs[-1].at, at - seconds), RECOVERING))
+                runs.append(StatePeriod(max(runs[-1].at, at - seconds), RECOVERING))
 
     def _forget(self, horizon: float) -> None:
         while self._parts[0].times[-1] < horizon:

@@ -31,18 +31,18 @@ NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 class CrashHistory:
     """A member's record of recent crashes, which determines how long its next start is delayed."""
 
-    def __init__(self, cluster: str, member: str, life: str) -> None:
+    def __init__(self, cluster: str, member: str, actor_id: str) -> None:
         self._path = _path(cluster, member)
         before = _read(self._path)
-        # `life` is the Ray actor id, which stays the same when Ray restarts the actor.
-        is_restart = bool(life) and before.get("life") == life
+        # The id stays the same when Ray restarts the actor.
+        is_restart = bool(actor_id) and before.get("life") == actor_id
         self._oom_kills = _oom_kill_count()
         ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
         self.early_exits = ended if is_restart else 0
         self.problem = str(before.get("problem", "")) if is_restart else ""
         if is_restart and self._oom_kills > before.get("killed", self._oom_kills):
             self.problem = NO_MEMORY
-        self._actor_id = life
+        self._actor_id = actor_id
         # Being killed during the startup delay does not count as a crash.
         self._has_begun = not self.pause_s
         self._write()

@@ -38,7 +38,7 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
             await cluster.settled()
             monkeypatch.setattr(NodeServer, "_repair", as_before)
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
-            with pytest.raises(BadRequestError, match="n1, n2, n3 refused the request to accept"):
+            with pytest.raises(BadRequestError, match="n1, n2, n3 refused `repair accept-loss`"):
                 await accept_losses(inside)
 
     run(scenario())

@@ -18,6 +18,7 @@ import pytest
 from cli.main import run
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.profiles.files import Profile, save_profile
+from tests.cli.fake_ray import alive, fake  # noqa: F401 (fixtures)
 from tests.support.loopback import Threaded
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -96,9 +97,14 @@ def dr_in_a_process() -> Command:
 
 
 @pytest.fixture(scope="module")  # not wider: tests in virtual time replace the clocks
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
+def served(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Threaded]:
     """A five-node cluster that a module's tests share. Each test must use its own keys."""
-    with Threaded(tmp_path_factory.mktemp("served"), zones=("a", "b")) as threaded:
+    settings = Settings(partitions=getattr(request.module, "PARTITIONS", 256))
+    with Threaded(
+        tmp_path_factory.mktemp("served"), zones=("a", "b"), settings=settings
+    ) as threaded:
         yield threaded
 
 

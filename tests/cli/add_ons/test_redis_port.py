@@ -10,8 +10,8 @@ import redis
 import dynamo_ray
 from cli import attach
 from dynamo_ray import RedisStatus
-from tests.cli.cluster.test_lifecycle import FakeRay, alive, fake  # noqa: F401 (fixtures)
 from tests.cli.conftest import Command, soon
+from tests.cli.fake_ray import FakeRay
 from tests.support.loopback import Threaded
 
 
@@ -87,7 +87,7 @@ def test_invalid_port_is_a_usage_error(dr: Command, port: str) -> None:
         assert done.code == 2 and "give a number from 1 to 65535, or `off`" in done.err
 
 
-def test_start_checks_the_port_before_it_launches_ray(dr: Command, fake: FakeRay) -> None:  # noqa: F811
+def test_start_checks_the_port_before_it_launches_ray(dr: Command, fake: FakeRay) -> None:
     with socket.create_server(("127.0.0.1", 0)) as foreign:
         port = foreign.getsockname()[1]
         done = dr("start", "carts", "--redis-port", str(port))

@@ -1,4 +1,4 @@
-"""Tests of the read-only commands `status`, `where`, `ring` and `version`."""
+"""Tests of `status`."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_status_exits_9_and_names_dead_node(dr: Command, fragile: Threaded) -> N
     text = done.out.decode()
     assert "DEGRADED" in text and "n2 is down" in text and "2 of 3 owners up" in text
     copies = dr("status", "--json").json["partitions_by_copies_up"]
-    assert copies["2"] > 0 and sum(copies.values()) == 256
+    assert copies["2"] > 0 and sum(copies.values()) == 32
     CrashHistory(fragile.cluster.config.name, "n2", "life").note(
         "OSError: the disk takes no writes"
     )
@@ -111,49 +111,6 @@ def test_status_watch_repeats_until_interrupted(
     monkeypatch.setattr(asyncio, "sleep", lambda s, *rest: sleep(s) if s == 0.5 else real(s, *rest))
     done = dr("status", "--watch", "0.5", "--json")
     assert done.code == 130 and len(done.lines) == 3
-
-
-def test_where_shows_partition_and_owners_of_key(dr: Command, carts: Threaded) -> None:
-    place = dr("where", "cart:1", "--json").json
-    assert place["owners"] == carts.cluster.owners_of(b"cart:1")
-    assert len(place["stand_ins"]) == 2
-    assert dr("where", "").err == dr("get", "").err != ""
-    text = dr("where", "cart:1").out.decode()
-    assert f"partition  {place['partition']}" in text
-    assert " ".join(place["owners"]) in text
-
-
-def test_a_suspected_owner_is_marked(dr: Command, fragile: Threaded) -> None:
-    owner = fragile.cluster.owners_of(b"k")[0]
-    fragile.run(fragile.cluster.kill_node(owner))
-    marked = f"{owner} (suspected)".encode()
-    assert marked in soon(lambda: dr("where", "k"), lambda place: marked in place.out).out
-
-
-def test_ring_shows_partitions_distributed_over_nodes(dr: Command, carts: Threaded) -> None:
-    found = dr("ring", "--json").json
-    assert len(found["owners"]) == found["partitions"] == 256
-    assert sum(node["slots"] for node in found["nodes"]) == 256 * 3
-    assert sum(node["first"] for node in found["nodes"]) == 256
-    assert len(dr("ring").out.splitlines()) == 1 + 5
-    assert len(dr("ring", "--all").out.splitlines()) == 1 + 5 + 256
-
-
-def test_version_command_prints_version(dr: Command) -> None:
-    import dynamo_ray
-
-    assert dr("version", "--json").json["dynamo-ray"] == dynamo_ray.__version__
-    assert dr("version").out.startswith(b"dynamo-ray")
-
-
-def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> None:
-    """`version` explains a disabled fast path. Uses a subprocess, which has not loaded it yet."""
-    shown = dr_in_a_process("version", DYNAMO_RAY_NATIVE="0")
-    assert shown.out.endswith(b"lane        Python: DYNAMO_RAY_NATIVE=0 is set\n")
-    report = dr_in_a_process("version", "--json", DYNAMO_RAY_NATIVE="0").json
-    assert (report["lane"], report["no_native_lane"]) == ("Python", "DYNAMO_RAY_NATIVE=0 is set")
-    assert report["loop"] == "uvloop: the native loop needs the C library"
-    assert report["tls"] == "Python: native TLS needs the C library"
 
 
 def test_output_in_a_pipe_is_plain(dr: Command, carts: Threaded) -> None:
@@ -191,15 +148,3 @@ def test_status_counts_neither_deleted_nor_expired_keys(dr: Command, fragile: Th
     shown = [row for row in rows if row[0].startswith("n")]
     assert sum(int(row[head.index("KEYS")]) for row in shown) == 6
     assert sum(int(row[head.index("EXACT") + 1]) for row in shown) == 6  # BYTES has a unit
-
-
-def test_missing_c_extension_is_reported_once_unless_it_is_switched_off(
-    dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from dynamo_ray import native
-
-    monkeypatch.setattr(native, "found", lambda library=native.module(): (library, "install gcc"))
-    for switch, count in (("1", 1), ("0", 0)):
-        monkeypatch.setenv(native.ENVIRONMENT, switch)
-        for command in ("status", "version"):
-            assert dr(command).out.count(b"times the CPU time: install gcc") == count

@@ -30,7 +30,7 @@ def get(address: str) -> str:
         return str(answer.read().decode())
 
 
-def scenario(link: str) -> dict[str, Any]:
+def summary_at(link: str) -> dict[str, Any]:
     """Fetch the page's story.json, waiting until it has a first sample of the cluster."""
     deadline = time.monotonic() + 100
     while not (data := json.loads(get(f"{link}story.json")))["at"]:
@@ -65,7 +65,7 @@ def test_ui_serves_page_until_interrupted(running: subprocess.Popen[str]) -> Non
     link = running.stdout.readline().strip()
     assert link.startswith("http://127.0.0.1:")
     assert '<script type="module" src="page/page.js">' in get(link)
-    assert scenario(link)["verdict"]["level"] == "good"
+    assert summary_at(link)["verdict"]["level"] == "good"
     running.send_signal(signal.SIGINT)
     assert running.wait(60) == 0
     assert running.communicate()[1].endswith("until you press Ctrl-C:\n")  # no traceback follows
@@ -89,15 +89,15 @@ def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
     with demo_page("carts", wanted=True) as page:
         assert f":{METRICS_PORT}/" not in page.link, "this port is for `metrics --listen`"
         page.note("kill -9 1234")
-        data = scenario(page.link)
+        data = summary_at(page.link)
         assert [event["text"] for event in data["events"]] == ["kill -9 1234"]
         assert data["ended"] == ""
         page.end("All is over.")
         page.end("It was interrupted.")
-        last = scenario(page.link)
+        last = summary_at(page.link)
         assert last["ended"] == "All is over."
         time.sleep(1.2)  # longer than the polling interval
-        assert scenario(page.link)["at"] == last["at"]
+        assert summary_at(page.link)["at"] == last["at"]
     assert "page" not in {thread.name for thread in threading.enumerate()}
 
 

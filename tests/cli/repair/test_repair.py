@@ -53,15 +53,15 @@ def test_repair_status_shows_progress_of_each_node(dr: Command, fragile: Threade
     assert [line.split()[0] for line in text.splitlines()[1:]] == ["n1", "n2", "n3", "n4", "n5"]
     known = dr("repair", "status", "--json").json
     assert known["schema"] == "dynamo_ray.repair_status/1"
-    assert sum(node["comparisons"] for node in known["nodes"]) >= 256 * 3
+    assert sum(node["comparisons"] for node in known["nodes"]) >= 32 * 3
 
 
 def test_verify_and_repair_accept_only_existing_partitions(dr: Command, fragile: Threaded) -> None:
     assert "1 partitions compared" in dr("verify", "--partition", "7").out.decode()
     assert dr("repair", "run", "--partition", "7").code == 0
     for words in (("verify",), ("repair", "run")):
-        done = dr(*words, "--partition", "256")
-        assert done.code == 2 and "between 0 and 255" in done.err
+        done = dr(*words, "--partition", "32")
+        assert done.code == 2 and "between 0 and 31" in done.err
 
 
 def test_verify_and_repair_exit_9_and_name_down_replica(dr: Command, fragile: Threaded) -> None:

@@ -52,7 +52,7 @@ def wait(condition: Callable[[], Any], timeout_s: float = 40.0, what: str = "it"
     return found
 
 
-class Hurt:
+class DrillCluster:
     """A handle for inspecting a running cluster and injecting faults, without attaching to Ray."""
 
     def __init__(self, name: str, folder: Path, ray: dict[str, Any], reply: dict[str, Any]) -> None:
@@ -197,7 +197,9 @@ def environment(ray: dict[str, Any], home: Path) -> dict[str, str]:
 
 
 @contextmanager
-def hurt(folder: Path, name: str, second_raylet: bool = False, **more: Any) -> Iterator[Hurt]:
+def hurt(
+    folder: Path, name: str, second_raylet: bool = False, **more: Any
+) -> Iterator[DrillCluster]:
     """Run five nodes and two coordinators on a new Ray cluster; kill all by pid on exit."""
     home = folder / "home"
     with pytest.MonkeyPatch.context() as patched:
@@ -216,7 +218,7 @@ def hurt(folder: Path, name: str, second_raylet: bool = False, **more: Any) -> I
             options,
         ]
         done = _ran([sys.executable, *command], ray, home)
-        started = Hurt(name, folder / "nodes", ray, json.loads(done.splitlines()[-1]))
+        started = DrillCluster(name, folder / "nodes", ray, json.loads(done.splitlines()[-1]))
         wait(started.is_whole, what="a whole cluster")
         yield started
     finally:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.system.chaos import table
-from tests.system.chaos.clusters import Hurt, hurt
-from tests.system.chaos.drills import Drilled
+from tests.system.chaos.clusters import DrillCluster, hurt
+from tests.system.chaos.drills import DrillResult
 
-DRILLED = pytest.StashKey[list[Drilled]]()
+DRILLED = pytest.StashKey[list[DrillResult]]()
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +21,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Hurt]:
+def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[DrillCluster]:
     """Five nodes and two coordinators on a new Ray cluster, with the module's `RAYLETS` raylets."""
     raylets = getattr(request.module, "RAYLETS", 1)
     with hurt(folder, "chaos", second_raylet=raylets == 2) as started:
@@ -29,10 +29,10 @@ def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Hurt]:
 
 
 @pytest.fixture
-def keep(pytestconfig: pytest.Config) -> Callable[[Drilled], Drilled]:
+def keep(pytestconfig: pytest.Config) -> Callable[[DrillResult], DrillResult]:
     """A function that adds a drill's result to the final table. Call it before asserting."""
 
-    def kept(drilled: Drilled) -> Drilled:
+    def kept(drilled: DrillResult) -> DrillResult:
         pytestconfig.stash.setdefault(DRILLED, []).append(drilled)
         return drilled
 

@@ -1,7 +1,7 @@
 """Runs a chaos drill: injects a fault under load, heals it and checks the recorded history.
 
 The load starts 2 s before the fault and ends 1 s after it is healed. The drill then waits until the
-replicas converge, runs the simulator's checkers and returns its measurements as a `Drilled`.
+replicas converge, runs the simulator's checkers and returns its measurements as a `DrillResult`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, History, Read, Write
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from tests.client.contract import Awaited, fresh
-from tests.system.chaos.clusters import ROOT, Hurt, environment
+from tests.system.chaos.clusters import ROOT, DrillCluster, environment
 from tests.system.chaos.exact import ExactRecorder
 from tests.system.chaos.judging import joined, judged
 from tests.system.chaos.recording import Recorder, now_us
@@ -40,7 +40,7 @@ SECOND = 1_000_000
 
 
 @dataclass
-class Drilled:
+class DrillResult:
     """The results of one chaos drill. Counts cover sloppy requests, unless named strict."""
 
     fault: str
@@ -74,7 +74,7 @@ class Drilled:
 class Load:
     """Runs three kinds of clients in a background thread, and records which nodes are suspected."""
 
-    def __init__(self, hurt: Hurt, place: str = "") -> None:
+    def __init__(self, hurt: DrillCluster, place: str = "") -> None:
         self.recorder = Recorder(fresh("chaos"), place=place)
         self.exact = ExactRecorder(fresh("exact"))
         self.suspected: list[tuple[int, frozenset[str]]] = []
@@ -139,7 +139,7 @@ class Outside:
     They add to the shared sets whose keys are named after `place`.
     """
 
-    def __init__(self, hurt: Hurt, home: Path, how: str) -> None:
+    def __init__(self, hurt: DrillCluster, home: Path, how: str) -> None:
         env = environment(hurt.ray, home)
         env |= {"CHAOS_ADDRESSES": ",".join(hurt.addresses), "CHAOS_TOKEN": hurt.token}
         self.history = History()
@@ -177,7 +177,7 @@ class Outside:
 
 
 def drill(
-    hurt: Hurt,
+    hurt: DrillCluster,
     fault: str,
     act: Callable[[], Any] = lambda: None,
     heal: Callable[[], Any] = lambda: None,
@@ -185,7 +185,7 @@ def drill(
     victims: Collection[str] = (),
     outside: Outside | None = None,
     settles: bool = True,
-) -> Drilled:
+) -> DrillResult:
     """Call `act` and later `heal` under load, and return the results without asserting anything.
 
     If `settles` is true, all nodes are expected to be up at the end.
@@ -231,7 +231,7 @@ def found_by(verdicts: dict[str, Verdict], apart: Collection[str] = ()) -> dict[
     return {name: list(one.evidence[:5]) for name, one in wrong.items()}
 
 
-async def settle(hurt: Hurt, history: History) -> int:
+async def settle(hurt: DrillCluster, history: History) -> int:
     """Wait until no hints remain and all replicas are equal; return that time in µs, or 0.
 
     A write that a killed coordinator did not forward has no hint, so keys are read to repair them.
@@ -254,12 +254,12 @@ async def settle(hurt: Hurt, history: History) -> int:
     return 0
 
 
-def _are_equal(hurt: Hurt, key: bytes, history: History) -> bool:
+def _are_equal(hurt: DrillCluster, key: bytes, history: History) -> bool:
     copies = history.finals[key]
     return set(copies) in (set(), set(hurt.owners(key))) and len(set(copies.values())) <= 1
 
 
-async def take_finals(hurt: Hurt, history: History) -> None:
+async def take_finals(hurt: DrillCluster, history: History) -> None:
     """Store the nodes' current states and the keys' owners in `history`, for the checkers."""
     keys = {write.key for write in history.writes}
     history.finals = await hurt.copies(keys)
@@ -269,9 +269,9 @@ async def take_finals(hurt: Hurt, history: History) -> None:
 # ---- counting
 
 
-def counted(fault: str, history: History, began: int, healed: int) -> Drilled:
+def counted(fault: str, history: History, began: int, healed: int) -> DrillResult:
     """Compute request counts, gaps and latencies for the part of `history` after `began`."""
-    drilled = Drilled(fault)
+    drilled = DrillResult(fault)
     sloppy: list[Write | Read] = []
     for one in (*history.writes, *history.reads):
         if one.ended < began:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.system.chaos.drills import Drilled
+from tests.system.chaos.drills import DrillResult
 
 HEAD = (
     "| fault | lasted | puts | failed | unknown | gets | failed | strict refused | longest gap "
@@ -13,11 +13,11 @@ HEAD = (
 )
 
 
-def markdown(drilled: Sequence[Drilled]) -> str:
+def markdown(drilled: Sequence[DrillResult]) -> str:
     return "\n".join([HEAD, *map(_row, drilled)])
 
 
-def _row(one: Drilled) -> str:
+def _row(one: DrillResult) -> str:
     counts = [one.puts, one.puts_failed, one.puts_unknown, one.gets, one.gets_failed]
     cells = [
         one.fault,

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.chaos.clusters import Hurt, _ran, wait
-from tests.system.chaos.drills import Drilled, drill
+from tests.system.chaos.clusters import DrillCluster, _ran, wait
+from tests.system.chaos.drills import DrillResult, drill
 from tests.system.chaos.test_members import assert_nothing_failed, assert_sound
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.timeout(300)]
 
-Keep = Callable[[Drilled], Drilled]
+Keep = Callable[[DrillResult], DrillResult]
 END = """
 import sys
 from dynamo_ray.actors import attaching, fleet
@@ -36,14 +36,18 @@ def home(folder: Path) -> Path:
 
 
 @pytest.fixture
-def whole(cluster: Hurt) -> Hurt:
+def whole(cluster: DrillCluster) -> DrillCluster:
     wait(cluster.is_whole, what="a whole cluster")
     return cluster
 
 
 def changed(
-    cluster: Hurt, home: Path, fault: str, *words: str, beside: Callable[[], None] | None = None
-) -> Drilled:
+    cluster: DrillCluster,
+    home: Path,
+    fault: str,
+    *words: str,
+    beside: Callable[[], None] | None = None,
+) -> DrillResult:
     """Run a `dynamo-ray` command as a drill under load, with `beside` in a parallel thread."""
 
     def act() -> None:
@@ -57,11 +61,11 @@ def changed(
     return drill(cluster, fault, act, lasts_s=0.0)
 
 
-def names(cluster: Hurt) -> set[str]:
+def names(cluster: DrillCluster) -> set[str]:
     return {node.name for node in cluster.status().nodes}
 
 
-def killing(cluster: Hurt, name: str, after_s: float = 3.0) -> Callable[[], None]:
+def killing(cluster: DrillCluster, name: str, after_s: float = 3.0) -> Callable[[], None]:
     """Return a function that kills the node after `after_s` and waits for Ray to restart it."""
 
     def kill() -> None:
@@ -73,35 +77,39 @@ def killing(cluster: Hurt, name: str, after_s: float = 3.0) -> Callable[[], None
     return kill
 
 
-def test_a_node_is_added(whole: Hurt, home: Path, keep: Keep) -> None:
+def test_a_node_is_added(whole: DrillCluster, home: Path, keep: Keep) -> None:
     drilled = keep(changed(whole, home, "a node is added", "node", "add", "n6"))
     assert_nothing_failed(drilled)
     assert drilled.strict_failed == 0
     assert "n6" in names(whole)
 
 
-def test_a_node_is_removed(whole: Hurt, home: Path, keep: Keep) -> None:
+def test_a_node_is_removed(whole: DrillCluster, home: Path, keep: Keep) -> None:
     drilled = keep(changed(whole, home, "a node is removed", "node", "remove", "n1"))
     assert_nothing_failed(drilled)
     assert drilled.strict_failed == 0
     assert "n1" not in names(whole)
 
 
-def test_node_is_added_while_sending_node_is_killed(whole: Hurt, home: Path, keep: Keep) -> None:
+def test_node_is_added_while_sending_node_is_killed(
+    whole: DrillCluster, home: Path, keep: Keep
+) -> None:
     fault = "a node is added while a giver is killed"
     beside = killing(whole, "n2")
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "add", "n7", beside=beside)))
 
 
 def test_node_is_removed_while_receiving_node_is_killed(
-    whole: Hurt, home: Path, keep: Keep
+    whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
     fault = "a node is removed while a receiver is killed"
     beside = killing(whole, "n3")
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "remove", "n7", beside=beside)))
 
 
-def test_node_that_is_gone_for_good_is_replaced(whole: Hurt, home: Path, keep: Keep) -> None:
+def test_node_that_is_gone_for_good_is_replaced(
+    whole: DrillCluster, home: Path, keep: Keep
+) -> None:
     """A node whose actor was killed permanently is replaced without failed puts."""
     fault = "a node is replaced"
     _ran([sys.executable, "-c", END, whole.name, "n4"], whole.ray, home)

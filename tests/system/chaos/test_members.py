@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from tests.system.chaos.clusters import Hurt, wait
-from tests.system.chaos.drills import Drilled, Outside, drill
+from tests.system.chaos.clusters import DrillCluster, wait
+from tests.system.chaos.drills import DrillResult, Outside, drill
 from tests.system.chaos.sockets import cut, hindrance, reset_all
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(240)]
@@ -33,16 +33,16 @@ LONGEST_S = 2.0 + GAP_S
 WORKERS = 10
 # Clients look up a lost coordinator every half second, because its port may have changed.
 FOUND_AGAIN_S = 1.0
-Keep = Callable[[Drilled], Drilled]
+Keep = Callable[[DrillResult], DrillResult]
 
 
 @pytest.fixture
-def whole(cluster: Hurt) -> Hurt:
+def whole(cluster: DrillCluster) -> DrillCluster:
     wait(cluster.is_whole, what="a whole cluster")
     return cluster
 
 
-def assert_nothing_failed(drilled: Drilled, gap_s: float = GAP_S) -> None:
+def assert_nothing_failed(drilled: DrillResult, gap_s: float = GAP_S) -> None:
     """Assert that no sloppy request failed or stalled, and that all checkers passed."""
     failed = drilled.puts_failed, drilled.puts_unknown, drilled.gets_failed
     assert failed == (0, 0, 0), drilled.errors
@@ -50,7 +50,7 @@ def assert_nothing_failed(drilled: Drilled, gap_s: float = GAP_S) -> None:
     assert_sound(drilled)
 
 
-def assert_writes_went_on(drilled: Drilled) -> None:
+def assert_writes_went_on(drilled: DrillResult) -> None:
     """Assert that no put was refused, and that at most one per worker has an unknown outcome."""
     assert drilled.puts_failed == 0, drilled.errors
     assert drilled.puts_unknown <= WORKERS, drilled.errors
@@ -58,7 +58,7 @@ def assert_writes_went_on(drilled: Drilled) -> None:
     assert_sound(drilled)
 
 
-def assert_sound(drilled: Drilled) -> None:
+def assert_sound(drilled: DrillResult) -> None:
     """Assert that enough requests ran, the replicas converged and all checkers passed."""
     assert drilled.puts > 50 and drilled.gets > 50
     assert drilled.found == {}
@@ -67,7 +67,7 @@ def assert_sound(drilled: Drilled) -> None:
     assert drilled.settled_s is not None
 
 
-def killed(cluster: Hurt, fault: str, *names: str) -> Drilled:
+def killed(cluster: DrillCluster, fault: str, *names: str) -> DrillResult:
     """Run a drill that kills the named members at once and waits for Ray to restart them."""
     pids: dict[str, int] = {}
     return drill(
@@ -80,7 +80,7 @@ def killed(cluster: Hurt, fault: str, *names: str) -> Drilled:
     )
 
 
-def stopped(cluster: Hurt, fault: str, *names: str, lasts_s: float = 3.0) -> Drilled:
+def stopped(cluster: DrillCluster, fault: str, *names: str, lasts_s: float = 3.0) -> DrillResult:
     """Run a drill that suspends the named members for `lasts_s`; Ray must not restart them."""
     before = cluster.pids()
 
@@ -94,7 +94,7 @@ def stopped(cluster: Hurt, fault: str, *names: str, lasts_s: float = 3.0) -> Dri
     return drilled
 
 
-def test_killed_node_recovers_without_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_killed_node_recovers_without_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     """A killed node restarts with its data, as a new incarnation."""
     before = {node.name: node for node in whole.status().nodes}["n2"]
     assert_nothing_failed(keep(killed(whole, "a node is killed", "n2")))
@@ -104,12 +104,14 @@ def test_killed_node_recovers_without_failed_requests(whole: Hurt, keep: Keep) -
 
 
 @slow
-def test_killed_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_killed_coordinator_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(killed(whole, "a coordinator is killed", "c1")))
 
 
 @slow
-def test_node_cut_off_from_network_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_node_cut_off_from_network_causes_no_failed_requests(
+    whole: DrillCluster, keep: Keep
+) -> None:
     """No request fails while all packets to and from a running node are silently dropped."""
     drilled = keep(cut_off(whole, "a node is cut off for 5 s", "n5"))
     assert_nothing_failed(drilled)
@@ -117,42 +119,48 @@ def test_node_cut_off_from_network_causes_no_failed_requests(whole: Hurt, keep: 
 
 
 @slow
-def test_load_without_fault_has_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_load_without_fault_has_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     drilled = keep(drill(whole, "none"))
     assert_nothing_failed(drilled)
     assert drilled.strict_failed == 0
 
 
 @slow
-def test_paused_node_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_paused_node_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(stopped(whole, "a node is suspended for 3 s", "n3")))
 
 
 @slow
-def test_paused_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_paused_coordinator_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     assert_nothing_failed(keep(stopped(whole, "a coordinator is suspended for 3 s", "c2")))
 
 
 @slow
-def test_paused_node_and_coordinator_cause_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_paused_node_and_coordinator_cause_no_failed_requests(
+    whole: DrillCluster, keep: Keep
+) -> None:
     fault = "a node and a coordinator are suspended for 3 s"
     assert_nothing_failed(keep(stopped(whole, fault, "n4", "c1")), 2 * GAP_S)
 
 
 @slow
-def test_kill_of_both_coordinators_loses_no_write(whole: Hurt, keep: Keep) -> None:
+def test_kill_of_both_coordinators_loses_no_write(whole: DrillCluster, keep: Keep) -> None:
     """No write is lost, although clients have no coordinator until Ray restarts one."""
     drilled = keep(killed(whole, "both coordinators are killed", *COORDINATORS))
     assert_sound(drilled)
 
 
 @slow
-def test_writes_continue_while_two_of_three_owners_are_killed(whole: Hurt, keep: Keep) -> None:
+def test_writes_continue_while_two_of_three_owners_are_killed(
+    whole: DrillCluster, keep: Keep
+) -> None:
     assert_writes_went_on(keep(killed(whole, "two nodes are killed", "n1", "n2")))
 
 
 @slow
-def test_writes_continue_while_two_of_three_owners_are_paused(whole: Hurt, keep: Keep) -> None:
+def test_writes_continue_while_two_of_three_owners_are_paused(
+    whole: DrillCluster, keep: Keep
+) -> None:
     """Sloppy writes continue. Strict writes, and reads that need the paused owners, may fail."""
     drilled = keep(stopped(whole, "two nodes are suspended for 4 s", "n3", "n4", lasts_s=4.0))
     assert_writes_went_on(drilled)
@@ -160,7 +168,9 @@ def test_writes_continue_while_two_of_three_owners_are_paused(whole: Hurt, keep:
 
 
 @slow
-def test_reset_of_node_connections_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_reset_of_node_connections_causes_no_failed_requests(
+    whole: DrillCluster, keep: Keep
+) -> None:
     pid, ports = whole.pids()["n4"], whole.ports()
     _skip_without_socket_access(pid)
     count: list[int] = []
@@ -172,7 +182,7 @@ def test_reset_of_node_connections_causes_no_failed_requests(whole: Hurt, keep: 
 
 @slow
 def test_both_sides_of_network_partition_accept_writes(
-    whole: Hurt, keep: Keep, folder: Path
+    whole: DrillCluster, keep: Keep, folder: Path
 ) -> None:
     """Both sides of a split accept writes, even to the same sets, and none of them is lost.
 
@@ -189,7 +199,7 @@ def test_both_sides_of_network_partition_accept_writes(
 
 
 @slow
-def test_rolling_restart_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
+def test_rolling_restart_causes_no_failed_requests(whole: DrillCluster, keep: Keep) -> None:
     def roll() -> None:
         for name in (*NODES, *COORDINATORS):
             whole.wait_until_back(whole.signal(KILL, name))
@@ -200,13 +210,13 @@ def test_rolling_restart_causes_no_failed_requests(whole: Hurt, keep: Keep) -> N
 
 
 @slow
-def test_kill_of_all_members_loses_no_acknowledged_write(whole: Hurt, keep: Keep) -> None:
+def test_kill_of_all_members_loses_no_acknowledged_write(whole: DrillCluster, keep: Keep) -> None:
     """Requests fail while all members are down, but every acknowledged write survives."""
     drilled = keep(killed(whole, "all members are killed at once", *NODES, *COORDINATORS))
     assert_sound(drilled)
 
 
-def cut_off(cluster: Hurt, fault: str, name: str) -> Drilled:
+def cut_off(cluster: DrillCluster, fault: str, name: str) -> DrillResult:
     pids = cluster.pids()
     _skip_without_socket_access(pids[name])
     rest = [pid for other, pid in pids.items() if other != name]
@@ -214,13 +224,13 @@ def cut_off(cluster: Hurt, fault: str, name: str) -> Drilled:
 
 
 def apart(
-    cluster: Hurt,
+    cluster: DrillCluster,
     fault: str,
     here: list[int],
     there: list[int],
     outside: Outside | None = None,
     **options: Any,
-) -> Drilled:
+) -> DrillResult:
     """Run a drill that drops all packets between the processes `here` and `there` for 5 s."""
     ports, cutting = cluster.ports(), ExitStack()
     begin = lambda: cutting.enter_context(cut(here, there, ports))  # noqa: E731

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.chaos.clusters import ROOT, Hurt, environment, parent_of, wait
-from tests.system.chaos.drills import Drilled, Outside, drill
+from tests.system.chaos.clusters import ROOT, DrillCluster, environment, parent_of, wait
+from tests.system.chaos.drills import DrillResult, Outside, drill
 from tests.system.chaos.test_members import GAP_S, assert_nothing_failed, assert_writes_went_on
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -33,10 +33,10 @@ with dynamo_ray.connect("{name}") as client:
     client.put("new:{key}", b"by name")
     assert client.get("new:{key}").value == b"by name"
 """
-Keep = Callable[[Drilled], Drilled]
+Keep = Callable[[DrillResult], DrillResult]
 
 
-def test_writes_continue_while_raylet_is_killed(cluster: Hurt, keep: Keep) -> None:
+def test_writes_continue_while_raylet_is_killed(cluster: DrillCluster, keep: Keep) -> None:
     """The raylet's members die with it, and Ray restarts them on the other one with their data."""
     first, second = sorted(cluster.ray_pids("raylet"))
     for name in sorted(cluster.pids()):
@@ -60,7 +60,9 @@ def test_writes_continue_while_raylet_is_killed(cluster: Hurt, keep: Keep) -> No
     }
 
 
-def test_requests_continue_after_gcs_is_killed(cluster: Hurt, keep: Keep, folder: Path) -> None:
+def test_requests_continue_after_gcs_is_killed(
+    cluster: DrillCluster, keep: Keep, folder: Path
+) -> None:
     """Without the GCS, existing and new clients still work, but killed members are not restarted.
 
     Ray's state is lost with the GCS here, so this must be the last test on the cluster.
@@ -81,7 +83,7 @@ def test_requests_continue_after_gcs_is_killed(cluster: Hurt, keep: Keep, folder
     assert_no_restart_without_gcs(cluster, keep)
 
 
-def assert_no_restart_without_gcs(cluster: Hurt, keep: Keep) -> None:
+def assert_no_restart_without_gcs(cluster: DrillCluster, keep: Keep) -> None:
     """Kill a node, and assert that it stays down while requests keep succeeding."""
     pids = cluster.pids()
     drilled = keep(
@@ -102,13 +104,13 @@ def assert_no_restart_without_gcs(cluster: Hurt, keep: Keep) -> None:
     assert set(states.values()) == {"up"}
 
 
-async def _new_by_address(cluster: Hurt) -> None:
+async def _new_by_address(cluster: DrillCluster) -> None:
     async with await cluster.client() as client:
         await client.put("new:address", b"by address")
         assert (await client.get("new:address")).value == b"by address"
 
 
-def _new_by_name(cluster: Hurt, home: Path) -> None:
+def _new_by_name(cluster: DrillCluster, home: Path) -> None:
     """Check that a program that is not attached to Ray finds the cluster by its profile."""
     env = environment(cluster.ray, home)
     del env["RAY_ADDRESS"]
@@ -117,7 +119,7 @@ def _new_by_name(cluster: Hurt, home: Path) -> None:
     subprocess.run(command, env=env, cwd=ROOT, check=True, timeout=30)
 
 
-def _place(cluster: Hurt, name: str, raylet: int) -> None:
+def _place(cluster: DrillCluster, name: str, raylet: int) -> None:
     """Kill a member repeatedly until Ray restarts it under the given raylet."""
     for _ in range(TRIES):
         with suppress(OSError):  # the process has just exited

@@ -1,7 +1,7 @@
 """Emulates a bad link by forwarding frames between two TAP devices, with delay and loss.
 
-Each direction is a `Lane`, which drops frames at random or when its queue is full, and delays the
-rest. This replaces netem on kernels that lack it.
+Each direction is a `Direction`, which drops frames at random or when its queue is full, and delays
+the rest. This replaces netem on kernels that lack it.
 
 `python cable.py NEAR FAR DELAY_S JITTER_S LOSS BYTES_A_S` creates the devices and prints "ready".
 It exits when stdin is closed, which removes the devices.
@@ -41,7 +41,7 @@ class Quality(NamedTuple):
     bytes_a_s: float = 0.0
 
 
-class Lane:
+class Direction:
     """One direction of an emulated link. Frames keep their order."""
 
     def __init__(self, quality: Quality, chance: Random) -> None:
@@ -87,27 +87,27 @@ def tap(name: str) -> int:
 def run(ends: tuple[int, int], quality: Quality) -> None:
     """Forward frames in both directions until stdin is closed."""
     near, far = ends
-    there, back = Lane(quality, Random()), Lane(quality, Random())
+    there, back = Direction(quality, Random()), Direction(quality, Random())
     ways = ((near, there, far), (far, back, near))
     while True:
         now = time.monotonic()
-        waits = [at - now for lane in (there, back) if (at := lane.due_at) is not None]
+        waits = [at - now for direction in (there, back) if (at := direction.due_at) is not None]
         ready, _, _ = select.select([near, far, sys.stdin], [], [], max(0.0, min(waits, default=9)))
         if sys.stdin in ready:
             return
-        for source, lane, target in ways:
+        for source, direction, target in ways:
             if source in ready:
-                take(source, lane)
-            for frame in lane.due(time.monotonic()):
+                take(source, direction)
+            for frame in direction.due(time.monotonic()):
                 with suppress(OSError):  # the device is down or full, so the frame is lost
                     os.write(target, frame)
 
 
-def take(source: int, lane: Lane) -> None:
-    """Move a limited batch of waiting frames from the device `source` into `lane`."""
+def take(source: int, direction: Direction) -> None:
+    """Move a limited batch of waiting frames from the device `source` into `direction`."""
     with suppress(BlockingIOError):
         for _ in range(AT_ONCE):
-            lane.put(os.read(source, FRAME_BYTES), time.monotonic())
+            direction.put(os.read(source, FRAME_BYTES), time.monotonic())
 
 
 if __name__ == "__main__":

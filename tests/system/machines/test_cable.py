@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.system.machines.cable import MOST_FRAMES, QUEUED_BYTES, Lane, Quality
+from tests.system.machines.cable import MOST_FRAMES, QUEUED_BYTES, Direction, Quality
 from tests.system.machines.hosts import Host, missing, switched
 
 # Servers for the second host: one echoes datagrams, and one sends as many bytes as requested.
@@ -54,12 +54,12 @@ while (begun := time.monotonic()) < until:
 """
 
 
-def lane(**quality: float) -> Lane:
-    return Lane(Quality(**quality), Random(1))
+def direction(**quality: float) -> Direction:
+    return Direction(Quality(**quality), Random(1))
 
 
-def out(of: Lane, now: float) -> int:
-    """Return how many frames the lane delivers by the time `now`."""
+def out(of: Direction, now: float) -> int:
+    """Return how many frames the direction delivers by the time `now`."""
     return len(of.due(now))
 
 
@@ -67,7 +67,7 @@ def out(of: Lane, now: float) -> int:
 
 
 def test_a_frame_comes_out_after_its_delay_and_not_before() -> None:
-    one = lane(delay_s=0.05)
+    one = direction(delay_s=0.05)
     assert one.due_at is None
     assert one.put(b"a", 1.0)
     assert one.due_at == pytest.approx(1.05)
@@ -75,7 +75,7 @@ def test_a_frame_comes_out_after_its_delay_and_not_before() -> None:
 
 
 def test_jitter_varies_delay_and_keeps_frame_order() -> None:
-    one, frames = lane(delay_s=0.05, jitter_s=0.01), [b"%d" % n for n in range(500)]
+    one, frames = direction(delay_s=0.05, jitter_s=0.01), [b"%d" % n for n in range(500)]
     took = []
     for number, frame in enumerate(frames):
         one.put(frame, number / 10)
@@ -89,14 +89,14 @@ def test_jitter_varies_delay_and_keeps_frame_order() -> None:
 
 
 def test_loss_rate_matches_setting() -> None:
-    one = lane(loss=0.1)
+    one = direction(loss=0.1)
     for number in range(5000):
         one.put(b"a", float(number))
     assert 450 < 5000 - out(one, 1e9) < 550
 
 
 def test_slow_link_queues_frames_and_drops_the_excess() -> None:
-    one, frame = lane(bytes_a_s=100_000, delay_s=0.01), bytes(1000)
+    one, frame = direction(bytes_a_s=100_000, delay_s=0.01), bytes(1000)
     kept = sum(one.put(frame, 0.0) for _ in range(200))
     assert kept == QUEUED_BYTES // 1000 + 1
     assert out(one, 0.0199) == 0 and out(one, 0.0201) == 1 and out(one, 0.0501) == 3
@@ -105,7 +105,7 @@ def test_slow_link_queues_frames_and_drops_the_excess() -> None:
 
 
 def test_link_queues_a_limited_number_of_frames() -> None:
-    one = lane(delay_s=1.0)
+    one = direction(delay_s=1.0)
     assert sum(one.put(b"a", 0.0) for _ in range(MOST_FRAMES + 5)) == MOST_FRAMES
 
 

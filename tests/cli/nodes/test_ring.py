@@ -1,4 +1,4 @@
-"""Tests of `ring plan`, which shows the moves of a node change without making them."""
+"""Tests of `ring`, and of `ring plan`, which previews a node change."""
 
 from __future__ import annotations
 
@@ -58,3 +58,12 @@ def test_ring_plan_warns_if_a_zone_is_left_without_a_node(dr: Command, carts: Th
     leaving = [word for one in nodes if one["zone"] == "b" for word in ("--remove", one["name"])]
     assert "instead of" not in dr("ring", "plan", *leaving[:2]).err
     assert "zones, so one failed zone" in " ".join(dr("ring", "plan", *leaving).err.split())
+
+
+def test_ring_shows_partitions_distributed_over_nodes(dr: Command, carts: Threaded) -> None:
+    found = dr("ring", "--json").json
+    assert len(found["owners"]) == found["partitions"] == 256
+    assert sum(node["slots"] for node in found["nodes"]) == 256 * 3
+    assert sum(node["first"] for node in found["nodes"]) == 256
+    assert len(dr("ring").out.splitlines()) == 1 + 5
+    assert len(dr("ring", "--all").out.splitlines()) == 1 + 5 + 256

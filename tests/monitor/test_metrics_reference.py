@@ -20,7 +20,7 @@ def table() -> str:
 
 
 def test_metrics_page_lists_all_exported_metrics() -> None:
-    """To regenerate the table, run `python -m tests.monitor.test_page_of_metrics`."""
+    """To regenerate the table, run `python -m tests.monitor.test_metrics_reference`."""
     assert table() == PAGE.read_text("utf-8").partition(BEGIN)[2].partition(END)[0]
 
 

@@ -1,0 +1,159 @@
+"""Tests of `stop`, without Ray."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo_ray
+from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
+from dynamo_ray.cluster import running
+from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.profiles.files import Profile, list_profiles, note_start, save_profile
+from tests.cli.conftest import Command
+from tests.cli.fake_ray import BEGUN, FakeRay, kept
+
+
+def test_stop_of_a_stopped_cluster_succeeds(dr: Command, fake: FakeRay, at_home: Path) -> None:
+    kept(at_home, "carts")
+    for given in (["carts"], []):
+        done = dr("stop", *given)
+        assert done.code == 0 and "carts is stopped already; its data stays in" in done.err
+    kept(at_home, "cups")
+    done = dr("stop")
+    assert done.code == 0 and "no cluster runs here; stopped: carts, cups" in done.err
+    assert dr("stop", "--json").json["ray_ended"] is False
+    assert dr("stop", "saucers").code == 7 and fake.stopped == []
+
+
+def test_stale_profile_is_ignored_and_can_be_stopped(
+    dr: Command, fake: FakeRay, alive: None, at_home: Path
+) -> None:
+    """A dead cluster's profile is ignored when choosing the default, and `stop` removes it."""
+    kept(at_home, "mine")
+    save_profile(Profile("mine", "", ["127.0.0.1:1"], "SECRET", str(at_home / "data" / "mine")))
+    dr("start", "carts")
+    assert "stop cluster carts" in dr("stop", "--dry-run").err
+    assert dr("stop", "mine").code == 0 and list_profiles() == ["carts"]
+
+
+def test_stop_cleans_up_after_killed_start(
+    dr: Command, fake: FakeRay, alive: None, at_home: Path
+) -> None:
+    """`stop` ends the nodes and the Ray processes that a killed `start` left running."""
+    kept(at_home, "carts")
+    dr("start", "carts")
+    assert fake.noted is not None and fake.noted.ray == {**BEGUN, "started_here": True}
+    (at_home / "clusters" / "carts.json").unlink()
+    note_start(fake.noted)  # restore the record of an unfinished start
+    done = dr("stop", "--yes")
+    assert done.code == 0 and "stop cluster carts, and the Ray that was started" in done.err
+    assert fake.stopped == ["carts"] and fake.ended == [BEGUN["temp_dir"]]
+    assert "is stopped already" in dr("stop", "carts").err
+
+
+def test_stop_removes_remote_cluster_only_if_no_member_answers(
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`stop` removes the profile of a cluster whose Ray is gone, unless a member still answers."""
+
+    def no_ray(*args: Any, **options: Any) -> None:
+        raise ClusterNotFoundError("no Ray cluster answers")
+
+    save_profile(Profile("far", "", ["127.0.0.1:1"], "SECRET", "", "192.0.2.9:6379"))
+    monkeypatch.setattr(dynamo_ray, "attach", no_ray)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        there = f"127.0.0.1:{listening.getsockname()[1]}"
+        save_profile(Profile("alive", "", [there], "SECRET", "", "192.0.2.9:6379"))
+        assert dr("stop", "alive", "--yes").code == 7
+    done = dr("stop", "far", "--yes")
+    assert (
+        done.code == 0 and "the cluster does not run any more (no Ray cluster answers)" in done.err
+    )
+    assert list_profiles() == ["alive"]
+
+
+def test_stop_never_ends_ray_used_by_other_clusters(
+    dr: Command, fake: FakeRay, alive: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ray keeps running while another cluster uses it, even if it was launched for this one."""
+    dr("start", "first")
+    shared = {what: one for what, one in BEGUN.items() if what != "pids"}
+    monkeypatch.setattr(running, "has_exited", lambda profile: False)
+    save_profile(Profile("second", "", ["127.0.0.1:1"], "SECRET", ray=shared))
+    fake.neighbours = ["second", "third"]
+    done = dr("stop", "first", "--yes")
+    assert done.code == 8 and "other clusters on its Ray instance; stop third first" in done.err
+    assert fake.stopped == [] and fake.ended == []
+    fake.neighbours = ["second"]
+    done = dr("stop", "first", "--yes", "--json")
+    assert "stop cluster first; its Ray goes on for second" in done.err
+    assert done.json["ray_ended"] is False and fake.stopped == ["first"] and fake.ended == []
+    fake.neighbours = []
+    done = dr("stop", "second", "--yes")
+    assert "stop cluster second, and the Ray that was started for it" in done.err
+    assert fake.stopped == ["first", "second"] and fake.ended == [BEGUN["temp_dir"]]
+
+
+def test_stop_ends_cluster_and_its_ray(dr: Command, fake: FakeRay, alive: None) -> None:
+    dr("start", "carts")
+    done = dr("stop", "carts", "--yes")
+    assert done.code == 0 and "data stays" in done.err
+    assert fake.stopped == ["carts"] and fake.ended == [BEGUN["temp_dir"]]
+    assert list_profiles() == []
+
+
+def test_stop_without_terminal_requires_yes_option(dr: Command, fake: FakeRay, alive: None) -> None:
+    dr("start", "carts")
+    done = dr("stop")
+    assert done.code == 2 and "--yes" in done.err
+    assert dr("stop", "--dry-run").code == 0
+    assert fake.stopped == [] and list_profiles() == ["carts"]
+
+
+def test_stop_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay, alive: None) -> None:
+    dr("start", "carts")
+    fake.cluster_id = "cd" * 16
+    assert dr("stop", "carts", "--yes").code == 8
+    assert fake.stopped == [] and fake.ended == [] and list_profiles() == ["carts"]
+
+
+def test_a_cluster_that_died_can_be_stopped(dr: Command, fake: FakeRay) -> None:
+    dr("start", "carts")
+    assert dr("stop", "carts", "--yes").code == 0
+    assert fake.stopped == [] and fake.ended == [BEGUN["temp_dir"]]
+
+
+def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
+    dr: Command, fake: FakeRay
+) -> None:
+    done = dr("stop", "carts", "--yes")
+    assert done.code == 7 and "set RAY_ADDRESS to the address of its Ray" in done.err
+
+
+@pytest.mark.parametrize(
+    ("problem", "code", "ended"),
+    [
+        (RayMismatchError("Ray 2.61 there"), 7, []),
+        (ClusterNotFoundError("?"), 0, ["/tmp/dr-played"]),
+    ],
+)
+def test_stop_ends_unresponsive_ray_but_not_one_of_other_version(
+    dr: Command,
+    fake: FakeRay,
+    alive: None,
+    monkeypatch: pytest.MonkeyPatch,
+    problem: Exception,
+    code: int,
+    ended: list[str],
+) -> None:
+    def refuse(*args: Any, **options: Any) -> None:
+        raise problem
+
+    dr("start", "carts")
+    monkeypatch.setattr(dynamo_ray, "attach", refuse)
+    done = dr("stop", "carts", "--yes")
+    assert (done.code, fake.ended) == (code, ended)
