@@ -461,9 +461,9 @@ def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
     written: list[bytes] = []
     write = Values._write
 
-    async def recording(self: Values, kind: Any, rows: Any) -> set[bytes]:
+    async def recording(self: Values, rows: Any) -> set[bytes]:
         written.extend(row.key for row in rows)
-        return await write(self, kind, rows)
+        return await write(self, rows)
 
     async def scenario(site: Site) -> None:
         exact = site.client.exact

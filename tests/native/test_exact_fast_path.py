@@ -20,7 +20,8 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Vote
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
+from dynamo_ray.core.messages.paxos import Vote
 from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES, encode_read_reply
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import compiled_node, new_map

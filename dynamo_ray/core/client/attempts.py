@@ -20,8 +20,6 @@ from dataclasses import replace
 from typing import Generic, TypeVar
 
 from dynamo_ray.core.client.replies import (
-    KeyReply,
-    KeyRequest,
     failed_rows,
     has_writes,
     is_final,
@@ -49,6 +47,7 @@ from dynamo_ray.core.messages.messages import (
     is_too_new,
 )
 from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.values import value
 
 ROUNDS = 3
@@ -65,7 +64,7 @@ class Attempt(Generic[C]):
     """Effect: send `message` to `coordinator` after `wait_s`."""
 
     coordinator: C
-    message: KeyRequest
+    message: ClientRequest
     wait_s: float = 0.0
 
 
@@ -73,14 +72,14 @@ class Attempt(Generic[C]):
 class Answered:
     """Effect: return this reply to the caller. If all attempts failed, the reply is a refusal."""
 
-    reply: KeyReply
+    reply: ClientReply
 
 
 Effects = list[Attempt[C] | Answered]
 
 
 class Attempts(Generic[C]):
-    def __init__(self, message: KeyRequest, coordinators: Sequence[C]) -> None:
+    def __init__(self, message: ClientRequest, coordinators: Sequence[C]) -> None:
         self._message = message
         self._left = [
             Attempt(one, message, PAUSE_S * turn) for turn in range(ROUNDS) for one in coordinators
@@ -95,7 +94,7 @@ class Attempts(Generic[C]):
         self._known_options = len(RequestOptions._fields)  # how many options are safe to send
         self._busy = 0
         self._refusal: Refused | None = None
-        self._partial: KeyReply | None = None
+        self._partial: ClientReply | None = None
         self._unmarked: PutDone | None = None  # the first attempt's success, kept as a fallback
         self.answered = False
 
@@ -108,7 +107,7 @@ class Attempts(Generic[C]):
         self._coordinators += new
         self._left[:0] = [Attempt(one, self._message) for one in new]
 
-    def on_reply(self, reply: KeyReply, request: KeyRequest | None = None) -> Effects[C]:
+    def on_reply(self, reply: ClientReply, request: ClientRequest | None = None) -> Effects[C]:
         if self.answered:
             return []
         self._pending -= 1
@@ -185,7 +184,7 @@ class Attempts(Generic[C]):
             return self._answer(self._partial)
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
-    def _lacks_mark(self, request: KeyRequest | None) -> bool:
+    def _lacks_mark(self, request: ClientRequest | None) -> bool:
         """True if `request` is the first attempt of a put that has also been sent as a retry."""
         if not isinstance(request, ClientPut) or request.options.again:
             return False
@@ -245,7 +244,7 @@ class Attempts(Generic[C]):
         used = [*self._tried, *self._silent]
         return [attempt.coordinator for attempt in self._left if attempt.coordinator not in used]
 
-    def _on_retry_reply(self, reply: KeyReply, rows: Sequence[int]) -> Effects[C]:
+    def _on_retry_reply(self, reply: ClientReply, rows: Sequence[int]) -> Effects[C]:
         if isinstance(reply, Refused) and reply.code == Code.OVERLOADED:
             # This coordinator can reach the nodes, so report overload rather than unavailability.
             return self._answer(refused(self._partial, rows, reply))
@@ -269,7 +268,7 @@ class Attempts(Generic[C]):
             return self._answer(Refused(Code.UNKNOWN, text))
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
-    def _mask_failures(self, reply: KeyReply) -> KeyReply:
+    def _mask_failures(self, reply: ClientReply) -> ClientReply:
         # If an earlier attempt got no reply, it may have applied the write. Failures are then
         # reported as "outcome unknown" (rule known-outcomes).
         if not self._maybe_applied or not has_writes(self._message):
@@ -281,6 +280,6 @@ class Attempts(Generic[C]):
             return mark_unknown(reply, open_ends)
         return reply
 
-    def _answer(self, reply: KeyReply) -> Effects[C]:
+    def _answer(self, reply: ClientReply) -> Effects[C]:
         self.answered = True
         return [Answered(self._mask_failures(reply))]

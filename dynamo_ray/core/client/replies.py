@@ -20,9 +20,7 @@ from dynamo_ray.core.messages.messages import (
     degraded_of,
     with_rows,
 )
-
-KeyRequest = ClientGet | ClientPut | ClientExact
-KeyReply = GetDone | PutDone | ExactDone | Refused
+from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 
 # The answer of a coordinator whose release has no exact keys. Another one may be newer.
 UNKNOWN_KIND = Refused(Code.BAD_REQUEST, unknown_kind(ClientExact.KIND))
@@ -39,20 +37,20 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
 
 
-def is_unsupported(message: ClientExact, reply: KeyReply) -> bool:
+def is_unsupported(message: ClientExact, reply: ClientReply) -> bool:
     """True if `reply` may mean that the coordinator's release lacks an operation in `message`."""
     if not isinstance(reply, Refused) or reply.code != Code.BAD_REQUEST:
         return False
     return reply == UNKNOWN_KIND or bool(level_of(message.kinds))
 
 
-def has_writes(message: KeyRequest) -> bool:
+def has_writes(message: ClientRequest) -> bool:
     if isinstance(message, ClientExact):
         return any(kind != Kind.GET for kind in message.kinds)
     return isinstance(message, ClientPut)
 
 
-def is_strict(message: KeyRequest) -> bool:
+def is_strict(message: ClientRequest) -> bool:
     return isinstance(message, ClientExact) or message.options.strict
 
 
@@ -89,7 +87,7 @@ def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
     return replace(reply, failures=tuple(sorted([*reply.failures, *open_ends])))
 
 
-def is_stored(reply: KeyReply) -> TypeGuard[PutDone]:
+def is_stored(reply: ClientReply) -> TypeGuard[PutDone]:
     """True if `reply` reports stored puts, and no failure that another attempt could avoid."""
     return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
 
@@ -98,7 +96,7 @@ def failed_rows(reply: PutDone) -> set[int]:
     return {failure.index for failure in reply.failures}
 
 
-def is_final(reply: KeyReply) -> bool:
+def is_final(reply: ClientReply) -> bool:
     if isinstance(reply, Refused):
         return reply.code in ALWAYS_REFUSED
     return not reply.failures or all(f.code in ALWAYS_REFUSED for f in reply.failures)
@@ -119,7 +117,7 @@ def merge_replies(first: Any, second: Any) -> Any:
     return with_columns(second, failures, columns, **clock)
 
 
-def unavailable_rows(reply: KeyReply) -> list[int]:
+def unavailable_rows(reply: ClientReply) -> list[int]:
     if isinstance(reply, Refused):
         return []
     return [failure.index for failure in reply.failures if failure.code in NO_QUORUM]
@@ -150,7 +148,7 @@ def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool
     return with_columns(reply, tuple(sorted(failures)), columns, **clock)
 
 
-def mark_unknown(reply: KeyReply, rows: Sequence[int]) -> KeyReply:
+def mark_unknown(reply: ClientReply, rows: Sequence[int]) -> ClientReply:
     return _with_failures(reply, rows, code=Code.UNKNOWN)
 
 
@@ -158,7 +156,7 @@ def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
     return _with_failures(reply, rows, code=refusal.code, text=refusal.text)
 
 
-def refused_reply(message: KeyRequest, refusal: Refused) -> Any:
+def refused_reply(message: ClientRequest, refusal: Refused) -> Any:
     count = len(message.keys)
     failures = tuple(Failure(row, refusal.code, 0, 0, refusal.text) for row in range(count))
     if isinstance(message, ClientPut):
@@ -173,8 +171,8 @@ def overloaded_rows(reply: Any) -> list[int]:
     return [failure.index for failure in reply.failures if failure.code == Code.OVERLOADED]
 
 
-def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> KeyReply:
+def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> ClientReply:
     affected = set(rows)
     failures = [f._replace(**how) if f.index in affected else f for f in reply.failures]
-    changed: KeyReply = replace(reply, failures=tuple(failures))
+    changed: ClientReply = replace(reply, failures=tuple(failures))
     return changed

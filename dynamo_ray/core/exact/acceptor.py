@@ -46,7 +46,8 @@ from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, PersistVotes, Reply, ReplyTo
-from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, KeyVote, Vote, Voted
+from dynamo_ray.core.messages.exact import FetchedExact, FetchExact
+from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20

@@ -36,8 +36,8 @@ from dynamo_ray.core.exact.metadata import (
 from dynamo_ray.core.exact.validity import is_valid_page
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Send
-from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 MAX_RECOVERIES = 8

@@ -23,13 +23,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.metadata import EMPTY_WATERMARK, decode_watermark
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.messages.effects import Effect, Send
-from dynamo_ray.core.messages.exact import (
-    Ballots,
-    CutoffSet,
-    Forget,
-    ListBallots,
-    SetCutoff,
-)
+from dynamo_ray.core.messages.paxos import Ballots, CutoffSet, Forget, ListBallots, SetCutoff
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 
 REPAIR_KEYS, FORGET_KEYS = 128, 1024  # in one request

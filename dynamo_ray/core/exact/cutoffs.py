@@ -16,8 +16,8 @@ from dynamo_ray.core.exact.proposer import Proposer
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
-from dynamo_ray.core.messages.exact import Ballots, CutoffSet, ListBallots, SetCutoff
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import Ballots, CutoffSet, ListBallots, SetCutoff
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 
 NO_NODE_ID = bytes(8)  # below every node's id

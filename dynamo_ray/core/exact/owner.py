@@ -24,18 +24,17 @@ from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_repl
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, Reply, ReplyTo, Send
-from dynamo_ray.core.messages.exact import (
-    FetchExact,
+from dynamo_ray.core.messages.exact import FetchExact, Operate
+from dynamo_ray.core.messages.messages import Code, Frames, Refused
+from dynamo_ray.core.messages.paxos import (
     Forget,
     Forgotten,
     ListBallots,
-    Operate,
     RecoverRegisters,
     SetCutoff,
     TransferRegisters,
     Vote,
 )
-from dynamo_ray.core.messages.messages import Code, Frames, Refused
 from dynamo_ray.core.messages.unions import AcceptorRequest, NodeRequest, PeerResult
 from dynamo_ray.core.settings import Settings
 

@@ -28,8 +28,9 @@ from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Send, Wake
-from dynamo_ray.core.messages.exact import ExactDone, KeyVote, Operate, Vote, Voted
+from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 MAX_BATCH = 256  # the most operations in one round; the content must remember all of them

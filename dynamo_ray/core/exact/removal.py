@@ -26,8 +26,8 @@ from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer, latest_content
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Send
-from dynamo_ray.core.messages.exact import Forget, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import Forget, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 
 

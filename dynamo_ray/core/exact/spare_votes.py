@@ -10,7 +10,7 @@ from __future__ import annotations
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, PersistVotes, Send
-from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import PeerResult
 
 LATE_KEY = b"\xff" * 8  # the request only asks whether the owner votes, so its page should be empty

@@ -14,8 +14,8 @@ from dynamo_ray.core.exact.ballots import (
 )
 from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
 from dynamo_ray.core.exact.metadata import SLOT, Watermark, decode_meta
-from dynamo_ray.core.messages.exact import Ballots, ListBallots, SetCutoff, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import Ballots, ListBallots, SetCutoff, Vote, Voted
 from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 CORRUPT = Refused(

@@ -17,8 +17,8 @@ from dynamo_ray.core.exact.metadata import (
     encode_voting_as,
 )
 from dynamo_ray.core.messages.effects import Effect, ReplyTo
-from dynamo_ray.core.messages.exact import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegisters
 from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import Forget, Operate, Vote
+from dynamo_ray.core.messages.exact import Operate
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Refused
+from dynamo_ray.core.messages.paxos import Forget, Vote
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import Confirm, Reap
 from dynamo_ray.core.messages.unions import CoordinatorRequest, NodeRequest

@@ -1,4 +1,4 @@
-"""Messages about exact keys, each of which is a linearizable register (core/exact/).
+"""The operations on exact (linearizable) keys, and the messages that carry them to an owner.
 
 An operation has a kind, a value and a condition. The condition is the version number that the key
 must have: 0 means that the key must be absent, and None accepts any version.
@@ -12,9 +12,8 @@ kind has an extra field, `Operate.level`, which makes them reject it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
-from itertools import starmap
 from typing import ClassVar, NamedTuple
 
 from dynamo_ray.core.membership.levels import Level
@@ -189,159 +188,3 @@ class FetchedExact:
     KIND: ClassVar[int] = 77
     read_replies: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
     ages_ms: Sequence[int]  # as in KeyVote, but never inverted
-
-
-@value
-class Vote:
-    """A proposer's CASPaxos request to an owner: a read, a prepare or an accept for each key.
-
-    A read has no ballot, a prepare has only a ballot, and an accept has a ballot and a content.
-    """
-
-    KIND: ClassVar[int] = 64
-    keys: Sequence[bytes]
-    partitions: Sequence[int]
-    acceptor_ids: Sequence[bytes]  # the partition's, as the proposer knows them
-    ballots: Sequence[bytes]
-    contents: Sequence[bytes | None]
-    following: Sequence[bytes]  # with an accept: the proposer's next ballot, to promise in advance
-    accepted: Sequence[bytes]  # the proposer's own; an owner with the same ballot sends no content
-
-
-@value
-class Voted:
-    """An owner's reply to a CASPaxos request, with one vote per key. It is sent after the fsync."""
-
-    KIND: ClassVar[int] = 65
-    done: Sequence[bool]
-    acceptor_ids: Sequence[bytes]
-    promised: Sequence[bytes]
-    accepted: Sequence[bytes]
-    contents: Sequence[bytes | None]
-    ages_ms: Sequence[int]
-    watermarks: Sequence[bytes]
-
-    def rows(self) -> Iterator[KeyVote]:
-        columns = self.done, self.acceptor_ids, self.promised, self.accepted, self.contents
-        return starmap(KeyVote, zip(*columns, self.ages_ms, self.watermarks, strict=True))
-
-
-class KeyVote(NamedTuple):
-    """An owner's reply to a CASPaxos read, prepare or accept for one exact key.
-
-    `done` is True if the owner granted the request, and False if it refused.
-    """
-
-    done: bool
-    acceptor_ids: bytes = b""  # the owner's, if they differ or it cannot vote
-    promised: bytes = b""
-    accepted: bytes = b""
-    content: bytes | None = None  # the accepted content, or None if the proposer already has it
-    # The time since the owner first saw the write that set the value's lifetime. If the owner has
-    # estimated it from system clocks, it is inverted (~), and so negative.
-    age_ms: int = 0
-    watermark: bytes = b""  # the GC watermark, if the owner has no register for this key
-
-
-@value
-class RecoverRegisters:
-    """A recovering acceptor's request for a page of another's registers, after the key `after`.
-
-    An owner that has lost votes itself refuses, unless an operator has accepted data loss.
-    """
-
-    KIND: ClassVar[int] = 66
-    partition: int
-    acceptor_ids: bytes
-    after: bytes
-    accepts_loss: bool = False
-
-
-@value
-class RecoveredRegisters:
-    """A page of registers that an owner sends to a recovering acceptor, sorted by key."""
-
-    KIND: ClassVar[int] = 67
-    keys: Sequence[bytes]
-    registers: Sequence[bytes]
-    meta: bytes  # the sender's encoded metadata of the partition (core/exact/metadata.py)
-    acceptor_ids: bytes  # the current ones if the request's are outdated; the page is then empty
-    last: bool
-
-
-@value
-class TransferRegisters:
-    """A page of registers that a transfer's source node sends to its target."""
-
-    KIND: ClassVar[int] = 68
-    partition: int
-    token: bytes  # identifies the transfer, so that late pages of an earlier attempt are refused
-    first: bool  # if set, the target drops its old registers of the partition
-    keys: Sequence[bytes]
-    registers: Sequence[bytes | None]
-    meta: bytes = b""  # on the last page only: the source's metadata of the partition
-
-
-@value
-class RegistersTransferred:
-    KIND: ClassVar[int] = 69
-
-
-@value
-class Forget:
-    """A request that an owner delete the registers of exact keys that hold only a tombstone.
-
-    A register is deleted only if its accepted ballot still equals the key's entry in `ballots`.
-    """
-
-    KIND: ClassVar[int] = 70
-    keys: Sequence[bytes]
-    partitions: Sequence[int]
-    ballots: Sequence[bytes]
-
-
-@value
-class Forgotten:
-    KIND: ClassVar[int] = 71
-
-
-@value
-class ListBallots:
-    """A request that an owner promise `cutoff` for all keys of a partition, and list its ballots.
-
-    The page starts after the key `after`. See core/exact/compaction.py.
-    """
-
-    KIND: ClassVar[int] = 90
-    partition: int
-    acceptor_ids: bytes
-    cutoff: bytes
-    after: bytes
-
-
-@value
-class Ballots:
-    """A page of an owner's exact keys with their accepted ballots, sorted by key."""
-
-    KIND: ClassVar[int] = 91
-    keys: Sequence[bytes]
-    ballots: Sequence[bytes]
-    watermark: bytes
-    last: bool
-
-
-@value
-class SetCutoff:
-    """A request that an owner store a compaction's cutoff, and raise its GC watermark."""
-
-    KIND: ClassVar[int] = 92
-    partition: int
-    acceptor_ids: bytes
-    cutoff: bytes
-    watermark: bytes
-    has_all_owners: bool  # if so, no owner has outdated values, and cutoffs up to this one end
-
-
-@value
-class CutoffSet:
-    KIND: ClassVar[int] = 93

@@ -2,25 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.messages.exact import (
-    Ballots,
-    ClientExact,
-    CutoffSet,
-    ExactDone,
-    FetchedExact,
-    FetchExact,
-    Forget,
-    Forgotten,
-    ListBallots,
-    Operate,
-    RecoveredRegisters,
-    RecoverRegisters,
-    RegistersTransferred,
-    SetCutoff,
-    TransferRegisters,
-    Vote,
-    Voted,
-)
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Operate
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -35,6 +17,20 @@ from dynamo_ray.core.messages.messages import (
     PutDone,
     Refused,
     Traced,
+)
+from dynamo_ray.core.messages.paxos import (
+    Ballots,
+    CutoffSet,
+    Forget,
+    Forgotten,
+    ListBallots,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
+    SetCutoff,
+    TransferRegisters,
+    Vote,
+    Voted,
 )
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.messages.repair import (

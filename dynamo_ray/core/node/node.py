@@ -32,11 +32,7 @@ from dynamo_ray.core.messages.effects import (
     SendToPeer,
 )
 from dynamo_ray.core.messages.epochs import ANY_EPOCH, CLOSED, OTHER_EPOCH, check_epoch, epoch_for
-from dynamo_ray.core.messages.exact import (
-    FetchExact,
-    RecoverRegisters,
-    TransferRegisters,
-)
+from dynamo_ray.core.messages.exact import FetchExact
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
@@ -47,6 +43,7 @@ from dynamo_ray.core.messages.messages import (
     Mint,
     Refused,
 )
+from dynamo_ray.core.messages.paxos import RecoverRegisters, TransferRegisters
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,

@@ -27,8 +27,8 @@ from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, ExchangeViews, Publish, Send, Wake
-from dynamo_ray.core.messages.exact import TransferRegisters
 from dynamo_ray.core.messages.messages import Code, Merge, Refused
+from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order

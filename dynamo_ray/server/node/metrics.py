@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.core.messages.exact import FetchExact, Operate, Vote
+from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
+from dynamo_ray.core.messages.paxos import Vote
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.watches import Notices
 from dynamo_ray.core.metrics.families import Rows

@@ -10,20 +10,16 @@ from typing import Any
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
-from dynamo_ray.core.messages.exact import (
-    ClientExact,
-    FetchExact,
+from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
+from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
+from dynamo_ray.core.messages.paxos import (
     Forget,
-    Kind,
     ListBallots,
-    Operate,
     RecoverRegisters,
     SetCutoff,
     TransferRegisters,
     Vote,
-    level_of,
 )
-from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.server.member import Member, reply_to

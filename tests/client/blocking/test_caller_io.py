@@ -150,7 +150,7 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_results_are_right_while_the_loop_keeps_evicting_guests(setup, threads, monkeypatch):
+def test_results_are_right_while_the_loop_interrupts_caller_threads(setup, threads, monkeypatch):
     """Another thread wakes the loop at random moments, about once per operation."""
     monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
     is_done, rng = threading.Event(), random.Random(1)
@@ -181,7 +181,7 @@ def test_event_loop_takes_back_the_embedded_coordinator_of_an_idle_client(setup)
     assert not setup.requests.sender or not setup.requests.sender.has_socket
 
 
-def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):
+def test_loop_notices_a_closed_connection_that_caller_threads_read(setup, monkeypatch):
     """The loop's wait is made endless, so that only the closed socket can wake it."""
     waits, first = setup.inner.background.loop._waits, setup.owners(b"key")[0]
     endless, real = threading.Event(), waits._has_events
@@ -206,7 +206,7 @@ def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):
     assert time.monotonic() < began + 10
 
 
-def test_guest_reads_exact_keys(setup):
+def test_caller_thread_reads_exact_keys(setup):
     exact = setup.client.exact
     written = exact.put("key", b"exact")
     wait(lambda: setup.adopted(exact.get, "key") == 0)

@@ -70,7 +70,7 @@ def test_renew_many_reports_each_key(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_renewal_is_applied_once_and_makes_a_punctual_lifetime_a_lease() -> None:
+def test_renewal_is_applied_once_and_gives_the_ttl_a_drift_margin() -> None:
     renewal = ExactOperation(Kind.RENEW, None, None, 500, ID)
     content, result = apply(Content(b"v", 3, 100, has_no_margin=True), renewal)
     assert content[:4] == (b"v", 4, 500, ID) and not content.has_no_margin

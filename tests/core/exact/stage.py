@@ -11,15 +11,9 @@ from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.messages.exact import (
-    ExactDone,
-    Kind,
-    Operate,
-    Outcome,
-    TransferRegisters,
-    Vote,
-)
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code
+from dynamo_ray.core.messages.paxos import TransferRegisters, Vote
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.world import Node, Process, World, founded
 

@@ -12,7 +12,8 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import Recovery
 from dynamo_ray.core.exact.compaction import Compaction
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.messages.exact import CutoffSet, Kind, Operate, RecoverRegisters, SetCutoff
+from dynamo_ray.core.messages.exact import Kind, Operate
+from dynamo_ray.core.messages.paxos import CutoffSet, RecoverRegisters, SetCutoff
 from tests.core.exact.breaks import around
 from tests.core.exact.stage import Stage, is_accept
 from tests.core.exact.world import FAULTS, World

@@ -7,7 +7,8 @@ import pytest
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.content import HEAD
 from dynamo_ray.core.exact.validity import is_valid_page
-from dynamo_ray.core.messages.exact import Ballots, Kind, SetCutoff, Vote, Voted
+from dynamo_ray.core.messages.exact import Kind
+from dynamo_ray.core.messages.paxos import Ballots, SetCutoff, Vote, Voted
 from dynamo_ray.sim.checkers.linearizable import NoResult
 from tests.core.exact.stage import Stage
 

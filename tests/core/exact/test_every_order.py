@@ -35,16 +35,9 @@ from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send
-from dynamo_ray.core.messages.exact import (
-    Forget,
-    Kind,
-    Operate,
-    RecoverRegisters,
-    TransferRegisters,
-    Vote,
-    Voted,
-)
+from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.core.messages.paxos import Forget, RecoverRegisters, TransferRegisters, Vote, Voted
 from tests.core.exact.breaks import BREAKS
 from tests.core.exact.world import founded
 

@@ -38,7 +38,7 @@ from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
 from dynamo_ray.core.membership.membership import ACCEPTOR_ID, Slot, View
 from dynamo_ray.core.messages.effects import Reply, Send
-from dynamo_ray.core.messages.exact import RecoveredRegisters, TransferRegisters, Vote, Voted
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, TransferRegisters, Vote, Voted
 from tests.core.exact.world import founded
 
 ME, OTHER = b"node0000", b"node0001"

@@ -6,7 +6,8 @@ import pytest
 
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.acceptor import Estimate
-from dynamo_ray.core.messages.exact import Forget, Kind, Vote
+from dynamo_ray.core.messages.exact import Kind
+from dynamo_ray.core.messages.paxos import Forget, Vote
 from tests.core.exact.stage import Stage
 
 RETENTION_MS = 1000

@@ -11,7 +11,7 @@ from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_transfer_regist
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.effects import PersistVotes
-from dynamo_ray.core.messages.exact import Vote
+from dynamo_ray.core.messages.paxos import Vote
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import node_id, placement
 

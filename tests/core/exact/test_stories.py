@@ -8,11 +8,9 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.exact import content, gc
-from dynamo_ray.core.messages.exact import (
+from dynamo_ray.core.messages.exact import Kind, Operate, Outcome
+from dynamo_ray.core.messages.paxos import (
     Forget,
-    Kind,
-    Operate,
-    Outcome,
     RecoveredRegisters,
     RecoverRegisters,
     RegistersTransferred,

@@ -30,17 +30,9 @@ from dynamo_ray.core.membership.membership import Slot, View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.effects import PersistVotes, Reply, Send, Wake
-from dynamo_ray.core.messages.exact import (
-    ExactDone,
-    Kind,
-    Operate,
-    Outcome,
-    RegistersTransferred,
-    TransferRegisters,
-    Vote,
-    Voted,
-)
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegisters, Vote, Voted
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history

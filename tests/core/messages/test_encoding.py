@@ -12,24 +12,12 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.messages.encoding import _CLASSES, BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import (
-    Ballots,
     ClientExact,
-    CutoffSet,
     ExactDone,
     FetchedExact,
     FetchExact,
-    Forget,
-    Forgotten,
     Kind,
-    ListBallots,
     Operate,
-    RecoveredRegisters,
-    RecoverRegisters,
-    RegistersTransferred,
-    SetCutoff,
-    TransferRegisters,
-    Vote,
-    Voted,
 )
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -49,6 +37,20 @@ from dynamo_ray.core.messages.messages import (
     Traced,
 )
 from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.paxos import (
+    Ballots,
+    CutoffSet,
+    Forget,
+    Forgotten,
+    ListBallots,
+    RecoveredRegisters,
+    RecoverRegisters,
+    RegistersTransferred,
+    SetCutoff,
+    TransferRegisters,
+    Vote,
+    Voted,
+)
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.messages.repair import (
     CommitTransfer,

@@ -23,8 +23,8 @@ from dynamo_ray.core.messages.effects import (
     SendToPeer,
 )
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
-from dynamo_ray.core.messages.exact import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Minted, Refused
+from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node import unlogged
 from dynamo_ray.core.node.node import VIEW_NOT_SAVED, Node

@@ -13,7 +13,7 @@ from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.removal import Remover
-from dynamo_ray.core.messages.exact import Forget, Vote
+from dynamo_ray.core.messages.paxos import Forget, Vote
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.server.node.server import NodeServer
 from tests.server.test_changing import balanced, join

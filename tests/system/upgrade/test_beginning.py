@@ -17,7 +17,7 @@ from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import LATEST, Levels
 from dynamo_ray.core.membership.plan import rebalance_moves
-from dynamo_ray.core.messages.exact import TransferRegisters
+from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.settings import Settings
