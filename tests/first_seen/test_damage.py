@@ -28,7 +28,7 @@ CHANGES = {
 
 def drop_caches(cluster):
     for server in cluster.coordinators.values():
-        server.entries.cache = LogCache(2**20)
+        server.add_ons.first_seen.cache = LogCache(2**20)
 
 
 async def filled(exact, name="default"):
@@ -88,12 +88,14 @@ def test_loss_of_several_keys_is_reported_and_forgetting_clears_it(tmp_path):
 def test_coordinator_with_an_outdated_cache_does_not_refill_a_lost_segment(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["x"])
-        outdated = {server: server.entries.cache for server in cluster.coordinators.values()}
+        outdated = {
+            server: server.add_ons.first_seen.cache for server in cluster.coordinators.values()
+        }
         drop_caches(cluster)
         await exact.first_seen(KEYS)
         await exact.delete((await stored_keys(exact))[-2])
         for server, cache in outdated.items():
-            server.entries.cache = cache
+            server.add_ons.first_seen.cache = cache
         await assert_reported(exact)
 
     on_cluster(tmp_path, scenario)
@@ -111,7 +113,7 @@ def test_no_key_is_reported_as_new_before_the_stored_checksum_covers_it(tmp_path
                 delay_s = 0.3 if message.keys == [record] else 0
                 asyncio.get_running_loop().call_later(delay_s, server.ask, message, expires, answer)
 
-            server.entries._ask = ask
+            server.add_ons.first_seen._ask = ask
 
         *_, record = await filled(exact)
         for server in cluster.coordinators.values():
