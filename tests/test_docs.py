@@ -148,7 +148,7 @@ def test_drills_table_matches_existing_drills() -> None:
 
 
 def test_every_checker_of_the_simulator_is_explained() -> None:
-    page = PAGES["docs/internals/simulator.md"]
+    page = PAGES["docs/internals/simulator.md"].split("## What is checked")[1]
     written = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
     verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
     verdicts += check_shared(History(), (), ()) + check_first_seen((), (), False)
