@@ -31,8 +31,14 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller, named_caller
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX
-from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_INDEX_BYTES
-from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, MAX_DIGESTS, AddKeys, KeysAdded
+from dynamo_ray.first_seen.logic.messages import (
+    DAMAGED,
+    DIGEST_BYTES,
+    MAX_DIGESTS,
+    MAX_INDEX_BYTES,
+    AddKeys,
+    KeysAdded,
+)
 from dynamo_ray.first_seen.logic.segments import digests_that_fit
 from dynamo_ray.first_seen.ray_task import current_run, warn
 from dynamo_ray.first_seen.stored_sets import RawExactKeys, StoredSet

@@ -24,7 +24,7 @@ from dynamo_ray.first_seen.logic.checksums import (
     first_record,
 )
 from dynamo_ray.first_seen.logic.keys import CHECKSUM, VOID
-from dynamo_ray.first_seen.logic.log import DAMAGED
+from dynamo_ray.first_seen.logic.messages import DAMAGED
 from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT, segment_key
 from dynamo_ray.first_seen.ray_task import warn
 from dynamo_ray.process import runtime

@@ -19,6 +19,11 @@ import dynamo_ray
 pytestmark = pytest.mark.ray
 
 
+@pytest.fixture
+def cluster(real_cluster):
+    return real_cluster
+
+
 def test_task_that_is_run_again_gets_its_keys_again(cluster, tmp_path):
     @ray.remote(retry_exceptions=True, max_retries=1)
     def work(client):

@@ -4,7 +4,7 @@
 
 A log alone cannot show that its last segments are missing, or that a digest has changed. So an
 answer is held back until the checksum record covers the segments that it was computed from. Storing
-a checksum record overlaps with appending the next segment. See the rule sealed-claims in
+a checksum record overlaps with appending the next segment. See the rule checksummed-sets in
 docs/internals/invariants.md.
 """
 
@@ -24,8 +24,8 @@ from dynamo_ray.first_seen.logic.checksums import (
     encode_record,
 )
 from dynamo_ray.first_seen.logic.keys import needs_checksum
-from dynamo_ray.first_seen.logic.log import DAMAGED, MAX_PAGE, Append, Read, Reply, SeenLog, Waiter
-from dynamo_ray.first_seen.logic.messages import KeysAdded
+from dynamo_ray.first_seen.logic.log import MAX_PAGE, Append, Read, Reply, SeenLog, Waiter
+from dynamo_ray.first_seen.logic.messages import DAMAGED, KeysAdded
 from dynamo_ray.first_seen.logic.segments import Entry
 
 

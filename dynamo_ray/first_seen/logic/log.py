@@ -6,7 +6,7 @@
 
 A key is granted only once its segment is stored, and a segment is computed from all earlier ones.
 The index is therefore only a cache, and any number of coordinators can serve the same set. See the
-rule first-claim in docs/internals/invariants.md.
+rule first-caller in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ from dynamo_ray.core.values import value
 from dynamo_ray.first_seen.logic import segments
 from dynamo_ray.first_seen.logic.callers import takes_over
 from dynamo_ray.first_seen.logic.index import KeyIndex
-from dynamo_ray.first_seen.logic.messages import KeysAdded
+from dynamo_ray.first_seen.logic.messages import DAMAGED, MAX_INDEX_BYTES, KeysAdded
 from dynamo_ray.first_seen.logic.segments import Entry, MalformedSegmentError, split_digests
 
 To = TypeVar("To")  # where the answer to a request goes
-MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
 # Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.
 STEP_BYTES = 128 * 1024
 MAX_PAGE = 250
@@ -37,11 +36,6 @@ TOO_LARGE = Refused(
     Code.BAD_REQUEST,
     "the set of first_seen has reached its limit of about 100 million keys; spread the keys over"
     " several names, or call forget_seen",
-)
-DAMAGED = Refused(
-    Code.BAD_REQUEST,
-    "this set of first_seen is damaged, because one of its exact keys is missing or was changed;"
-    " restore a backup, or call forget_seen to start it again",
 )
 
 

@@ -5,11 +5,18 @@ from __future__ import annotations
 from typing import ClassVar
 
 from dynamo_ray.core.messages.encoding import BadMessageError, register
+from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
 
 DIGEST_BYTES = 16
 CALLER_BYTES = 24
 MAX_DIGESTS = 4096  # per message, which a coordinator handles in a few milliseconds
+MAX_INDEX_BYTES = 2_000_000_000  # about 100 million keys
+DAMAGED = Refused(
+    Code.BAD_REQUEST,
+    "this set of first_seen is damaged, because one of its exact keys is missing or was changed;"
+    " restore a backup, or call forget_seen to start it again",
+)
 
 
 @value
