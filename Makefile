@@ -70,6 +70,7 @@ sanitize: setup
 lint: setup
 	@$(run) ruff check --quiet --output-format concise .
 	@$(run) ruff format --check --quiet .
+	@.venv/bin/clang-format --dry-run --Werror $$(find dynamo_ray/native -name '*.[ch]')
 	@$(run) mypy
 
 format: setup

@@ -31,7 +31,7 @@ def version(as_json: bool = JSON) -> None:
     if has_native_cipher():
         found["tls"] = "native"
     else:
-        needs = "the C library" if why else "a Python that loads OpenSSL as a shared library"
+        needs = "the C library" if why else "a tested Python that loads OpenSSL as a shared library"
         found["tls"] = f"Python: native TLS needs {needs}"
     found["lane"] = "Python" if why else "native"
     if as_json:

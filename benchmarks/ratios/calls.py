@@ -10,7 +10,11 @@ from typing import Any, NamedTuple
 
 from benchmarks.workloads import KEYS, KEYS_PER_CALL, VALUE_BYTES
 from dynamo_ray import last_write_wins
-from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
+
+try:
+    from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
+except ImportError:  # an earlier checkout is being measured
+    from dynamo_ray.core.crdt.policy import FOLD_PERIOD as COMPACTION_PERIOD
 
 VALUE = bytes(VALUE_BYTES)
 LIFETIME_S = 3600

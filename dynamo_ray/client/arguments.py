@@ -134,8 +134,7 @@ def _new_put_ids(count: int) -> list[bytes]:
     """Return `count` new put ids. Each is a timestamp followed by random bits."""
     time_ms = (runtime.wall_ms()).to_bytes(TIME_BYTES, "big")
     if _native is not None:
-        ids: list[bytes] = _native.put_ids(time_ms + runtime.random_bytes(_RANDOM_PART.size), count)
-        return ids
+        return _native.put_ids(time_ms + runtime.random_bytes(_RANDOM_PART.size), count)
     return [
         time_ms + chance
         for (chance,) in _RANDOM_PART.iter_unpack(runtime.random_bytes(_RANDOM_PART.size * count))
@@ -179,8 +178,7 @@ def size_of(columns: Columns) -> int:
 def longest_of(column: Sequence[bytes | None]) -> int:
     """Return the length of the longest item, or 0 if there is none."""
     if _native is not None:
-        longest: int = _native.longest_of(column)
-        return longest
+        return _native.longest_of(column)
     return max(map(len, filter(None, column)), default=0)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -24,13 +24,16 @@ from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native.sources import checksum_of
 
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import Coordinator, Library
+
 _log = logging.getLogger("dynamo_ray.native")
 
 ENVIRONMENT = "DYNAMO_RAY_NATIVE"
 FOLDER = Path(__file__).parent
 
 
-def module() -> Any:
+def module() -> Library | None:
     """Return the C extension module, or None if it is unavailable or disabled."""
     return None if os.environ.get(ENVIRONMENT) == "0" else found()[0]
 
@@ -53,7 +56,7 @@ def has_poller() -> bool:
 
 
 @cache
-def found() -> tuple[Any, str]:
+def found() -> tuple[Library | None, str]:
     """Import the C extension. Return (module, ""), or (None, reason) if it is unusable."""
     try:
         library: Any = import_module("dynamo_ray.native._compiled")
@@ -85,8 +88,7 @@ packed: Callable[[Sequence[Any]], bytes | None] = getattr(module(), "pack", lamb
 def new_map() -> dict[bytes, bytes]:
     """Return an empty key-to-state map for a partition: a compact C table, or else a dict."""
     compiled = module()
-    table: dict[bytes, bytes] = {} if compiled is None else compiled.Table()
-    return table
+    return {} if compiled is None else compiled.Table()
 
 
 def keys_of(states: dict[bytes, bytes]) -> Sequence[bytes]:
@@ -102,7 +104,7 @@ class CompiledNode:
     Requests are served in batches: call `begin`, then `take` once for each request, and then `end`.
     """
 
-    def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
+    def __init__(self, node: Node, settings: Settings, compiled: Library) -> None:
         self._node = node
         limits, mint_ms = settings.limits, int(settings.times.max_message_lifetime_s / 2 * 1000)
         self.path = self._compiled = compiled.Node(
@@ -122,11 +124,11 @@ class CompiledNode:
         self.take = self._compiled.take
         self.take_frames = self._compiled.take_frames
         # Finish the batch, and return its replies and changes for the state machine.
-        self.end: Callable[[], FastResults] = self._compiled.end
+        self.end = self._compiled.end
         # Record latencies, given the reply frames sent and the seconds since their requests.
-        self.record_latency: Callable[[bytes, float], None] = self._compiled.record_latency
+        self.record_latency = self._compiled.record_latency
         # Return the latencies of mints, merges and fetches, each as the data of a Histogram.
-        self.latencies: Callable[[], tuple[Any, Any, Any]] = self._compiled.latencies
+        self.latencies = self._compiled.latencies
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
         """Start a batch of fast-path requests, which the caller must finish by calling `end`.
@@ -139,11 +141,11 @@ class CompiledNode:
         if self._node.exact is not self._exact:
             self._begin_exact()
         replica = self._node.replica
-        lives, (young, old) = replica.dots, replica.puts.generations
+        dots, (young, old) = replica.dots, replica.puts.generations
         self._compiled.begin(
-            lives.prefix,
-            lives.last,
-            lives.ended,
+            dots.prefix,
+            dots.last,
+            dots.ended,
             young,
             old,
             replica.owned,
@@ -166,7 +168,7 @@ class CompiledNode:
         )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's epoch, or None where a move is blocking writes."""
+        """Return each partition's epoch, or None where a transfer is blocking writes."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.source.closed
         if self._epochs_key != (ring.epochs, closed):
@@ -182,7 +184,7 @@ class CompiledHasher(Hasher):
     BYTES_PER_CALL = 64 * 1024  # bytes of states per call, which take a fraction of a millisecond
     BYTES_PER_COST = 1024
 
-    def __init__(self, compiled: Any) -> None:
+    def __init__(self, compiled: Library) -> None:
         self._compiled = compiled
 
     def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
@@ -215,7 +217,7 @@ class CompiledHasher(Hasher):
         return entries, stop, 1 + size // self.BYTES_PER_COST + (stop - start) // 2
 
 
-def compiled_coordinator(routing: RoutingContext) -> Any:
+def compiled_coordinator(routing: RoutingContext) -> Coordinator | None:
     """Create a coordinator's fast path, or return None without the C extension."""
     compiled = module()
     if compiled is None:

@@ -10,7 +10,8 @@ A wheel with the extension is tagged with the Python version and platform that b
 from __future__ import annotations
 
 import os
-import runpy
+import subprocess
+import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -82,13 +83,12 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     from setuptools import Distribution, Extension
     from setuptools.errors import CCompilerError
 
-    # Load it by path, because the package is not installed where a wheel is built.
-    checksum = runpy.run_path(str(sources / "sources.py"))["checksum_of"](sources)
+    Path(folder, "formats.h").write_bytes(_header(sources.parents[1]))
     extension = Extension(
         MODULE,
         sorted(map(str, sources.rglob("*.c"))),
-        include_dirs=[str(sources)],
-        define_macros=[("_GNU_SOURCE", "1"), ("SOURCES", str(checksum))],
+        include_dirs=[str(sources), folder],
+        define_macros=[("_GNU_SOURCE", "1")],
         # Calls to hidden functions are direct, and can be inlined within a file.
         extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden", *flags],
         extra_link_args=flags,
@@ -112,6 +112,13 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
             else f"the C compiler failed; fix the errors that a build with {ENVIRONMENT}=1 shows"
         ) from error
     return Path(command.get_ext_fullpath(MODULE))
+
+
+def _header(root: Path) -> bytes:
+    """Generate formats.h in a process that imports the package from `root` and nowhere else."""
+    code = "from dynamo_ray.native.sources import print_header; print_header()"
+    environment = os.environ | {ENVIRONMENT: "0", "PYTHONPATH": str(root)}
+    return subprocess.check_output([sys.executable, "-BSc", code], cwd=root, env=environment)
 
 
 def _build_in_parallel(command: Any, extension: Any) -> None:

@@ -13,34 +13,14 @@ PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);
 PyObject *fill(PyObject *module, PyObject *args);
 
-/* Each function below adds to the module, and returns -1 on error.
- * Add Table, the map from keys to states (table/mapping.c). */
+/* Each of these adds the types and functions of one file to the module, or returns -1. */
 int add_table(PyObject *module);
-
-/* Add Node, a storage node's fast path (node/node.c). */
 int add_node(PyObject *module);
-
-/* Add InlineServer and InlineConnection, which serve requests while the event loop waits
- * (loop/inline_server.c). */
-int add_inline_server(PyObject *module);
-
-/* Add Poller, that wait itself, if this system has epoll (loop/poller.c). */
-int add_poller(PyObject *module);
-
-/* Add Cipher, which encrypts and decrypts TLS records (loop/cipher.c). */
-int add_cipher(PyObject *module);
-
-/* Add Coordinator, a coordinator's fast path (coordinator/coordinator.c). */
 int add_coordinator(PyObject *module);
-
-/* Add FoundBase, the base class for the results of gets (client/results.c). */
-int add_results(PyObject *module);
-
-/* Add the client's helpers for batches of keys (client/columns.c). */
-int add_columns(PyObject *module);
-
-/* Add crc32, if it is faster than zlib's on this CPU (hash/crc32.c). */
-int add_crc32(PyObject *module);
-
-/* Add Sender, a client's fast path for single operations (client/sender.c). */
+int add_inline_server(PyObject *module);
+int add_poller(PyObject *module);
+int add_cipher(PyObject *module);
 int add_sender(PyObject *module);
+int add_results(PyObject *module);
+int add_columns(PyObject *module);
+int add_crc32(PyObject *module);

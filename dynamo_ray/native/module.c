@@ -3,8 +3,6 @@
 #include "functions.h"
 #include "timing.h"
 
-#include <assert.h>
-
 static PyMethodDef functions[] = {
     {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
     {"find_stale", find_stale, METH_VARARGS,
@@ -26,7 +24,7 @@ static PyModuleDef module = {
     PyModuleDef_HEAD_INIT,
     .m_name = "_compiled",
     .m_doc = "The C implementation of dynamo_ray's fast paths.",
-    .m_size = -1,
+    .m_size = -1, /* it has global state, so it does not support subinterpreters */
     .m_methods = functions,
 };
 

@@ -8,15 +8,21 @@ from __future__ import annotations
 import ssl
 import sys
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING
 
 from dynamo_ray.native import module
 
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import Cipher, Library
 
-def native_cipher(tls: ssl.SSLObject) -> Any:
+# The C code reads a private struct of `ssl`. Raise this after `make python-test` has passed.
+NEWEST_PYTHON = (3, 13)
+
+
+def native_cipher(tls: ssl.SSLObject) -> Cipher | None:
     """Return the cipher in C (loop/cipher.c) for a TLS connection, or None if there is none."""
     compiled = module()
-    if compiled is None or not _load_openssl(compiled):
+    if compiled is None or sys.version_info[:2] > NEWEST_PYTHON or not _load_openssl(compiled):
         return None
     return compiled.native_cipher(getattr(tls, "_sslobj", None))
 
@@ -28,6 +34,6 @@ def has_native_cipher() -> bool:
 
 
 @cache
-def _load_openssl(compiled: Any) -> bool:
+def _load_openssl(compiled: Library) -> bool:
     path = getattr(sys.modules["_ssl"], "__file__", None)
     return path is not None and compiled.load_openssl(path, ssl.OPENSSL_VERSION_NUMBER)

@@ -1,17 +1,94 @@
-"""Computes a checksum of the C sources, to detect a compiled library that is out of date.
+"""Generates formats.h from the Python definitions, and computes a checksum of all C sources.
 
-In a checkout, `git pull` updates the sources but not the library next to them.
+The checksum detects a library that is out of date: `git pull` updates only its sources. The build
+runs this module where only the standard library is installed.
 """
 
 from __future__ import annotations
 
+import re
 import zlib
 from pathlib import Path
+from struct import Struct, calcsize
+
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
+from dynamo_ray.core.exact import content
+from dynamo_ray.core.messages import exact, messages, read_replies
+from dynamo_ray.core.replica import fast_path, merkle, unpersisted
+from dynamo_ray.core.versions import clock, context, deltas, duplicate_puts, expiry, mint, version
+
+
+def formats_header() -> str:
+    """Return the text of formats.h: the message kinds, enum values and layouts that C code uses."""
+    numbers = {
+        **_kinds(messages, "Mint Merge Fetch Minted Merged Fetched"),
+        **_kinds(messages, "ClientPut ClientGet PutDone GetDone"),
+        **_kinds(exact, "FetchExact FetchedExact ClientExact ExactDone"),
+        **version.Kind.__members__,
+        **fast_path.Serving.__members__,
+        "EXACT_GET": exact.Kind.GET,
+        "OUTCOME_DONE": exact.Outcome.DONE,
+        "STATE_FORMAT": version.FORMAT,
+        "DELTA_RECORD": deltas.DELTA[0],
+        **_offsets(version.HEAD, "{}_AT", "_ WRITERS EXTRA_DOTS VERSIONS"),
+        **_offsets(version.VERSION, "{}_IN_VERSION", "_ COUNTER KIND WALL EXPIRY PUT_ID LENGTH"),
+        # WRITER_AT to PAYLOAD_AT, which hold only for simple states.
+        **{name: at for name, at in vars(version).items() if name.endswith("_AT")},
+        "CLOCK_AT": version.HEAD.size,
+        "WRITER_SIZE": version.WRITER.size,
+        "EXTRA_DOT_SIZE": version.BEYOND.size,
+        "VERSION_SIZE": version.VERSION.size,
+        "VALUE_HASH_SIZE": version.HASH_BYTES,
+        "NODE_ID_SIZE": clock.NODE_BYTES,
+        "PREFIX_SIZE": clock.NODE_BYTES + clock.INCARNATION_BYTES,
+        "WRITER_ID_SIZE": clock.WRITER_BYTES,
+        "PUT_ID_SIZE": mint.PUT_ID_BYTES,
+        "MAC_SIZE": context.MAC_BYTES,
+        "TOKEN_HEAD_SIZE": context.CLOCK_AT,
+        **_offsets(content.HEAD, "{}_AT", "_ VERSION TTL SINCE _ COUNT"),
+        "SINCE_SIZE": content.ID_BYTES,
+        "CONTENT_HEAD": content.HEAD.size,
+        "CONTENT_ENTRY": content.ENTRY.size,
+        **_offsets(read_replies.HEAD, "READ_REPLY_{}_AT", "_ VERSION TTL LENGTH"),
+        "READ_REPLY_HEAD": read_replies.HEAD.size,
+        "READ_REPLY_MAX_VALUE": read_replies.MAX_VALUE_BYTES,
+        "TTL_MAX_MS": expiry.TTL_MAX_MS,
+        "MAX_ENCODED_TTL": expiry.MAX_ENCODED_TTL,
+        "MAX_IDLE_MARKS": duplicate_puts.MAX_IDLE_MARKS,
+        "COMBINE_BYTES": unpersisted.COMBINE_BYTES,
+        "BUCKETS": merkle.BUCKETS,
+        "KEY_COST": KEY_COST,
+    }
+    return "".join(f"#define {name} {number:d}\n" for name, number in numbers.items())
+
+
+def _kinds(module: object, classes: str) -> dict[str, int]:
+    """Return the kinds of these message classes, under names such as CLIENT_PUT."""
+    return {
+        re.sub(r"\B(?=[A-Z])", "_", name).upper(): getattr(module, name).KIND
+        for name in classes.split()
+    }
+
+
+def _offsets(layout: Struct, pattern: str, names: str) -> dict[str, int]:
+    """Return the offsets of a struct's fields. `names` lists all, with `_` for those to omit."""
+    fields = zip(names.split(), re.finditer(r"\d*[A-Za-z]", layout.format), strict=True)
+    return {
+        pattern.format(name): calcsize(layout.format[: field.start()])
+        for name, field in fields
+        if name != "_"
+    }
 
 
 def checksum_of(folder: Path) -> int:
-    """Return the checksum of the C sources in `folder`, or 0 if there are none (as in a wheel)."""
-    checksum = 0
-    for file in sorted(folder.rglob("*.[ch]")):
+    """Return the checksum of the C sources in `folder` and of formats.h, or 0 in a wheel."""
+    files = sorted(folder.rglob("*.[ch]"))
+    checksum = zlib.crc32(formats_header().encode()) if files else 0
+    for file in files:
         checksum = zlib.crc32(file.read_bytes(), checksum)
     return checksum & 0x7FFF_FFFF  # 31 bits, which fit into the integers of any C compiler
+
+
+def print_header() -> None:
+    """Print formats.h with the checksum, for build.py and .ci/setup."""
+    print(f"{formats_header()}#define SOURCES {checksum_of(Path(__file__).parent)}")

@@ -1,10 +1,7 @@
 /* Clock readings, and latency histograms with the same buckets as core/metrics/histogram.py. */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stdbool.h>
-#include <stdint.h>
+#include "bytes.h"
 
 enum { MOST_BOUNDS = 63 };
 

@@ -75,7 +75,7 @@ class PendingCalls:
         deadlines = self._deadlines
         heapq.heappush(deadlines, (deadline, call))
         if len(deadlines) > 2 * len(self.waiting) + _STALE_MIN:
-            self._sweep()
+            self._drop_completed()
         return deadlines[0][1] == call
 
     def expired(self, now: float) -> list[Callbacks]:
@@ -101,6 +101,6 @@ class PendingCalls:
         self._deadlines.clear()
         return ended
 
-    def _sweep(self) -> None:
+    def _drop_completed(self) -> None:
         self._deadlines[:] = [entry for entry in self._deadlines if entry[1] in self.waiting]
         heapq.heapify(self._deadlines)

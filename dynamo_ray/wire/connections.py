@@ -1,60 +1,34 @@
-"""An authenticated connection that carries calls, replies, one-way messages and pings.
-
-Backpressure works as follows:
-
-- A call fails immediately if too many calls are in flight or too many bytes are queued. The limit
-  on bytes also applies to one-way messages.
-- Replies and pings are always queued, so that an overloaded member does not look dead.
-- If too many replies are queued, the side that accepted the connection stops reading requests. The
-  side that connected always keeps reading, so that the two cannot deadlock.
-- The connection is closed if the other side accepts no data for `Options.stall_s` seconds.
-"""
+"""An authenticated connection that carries calls, replies, one-way messages and pings."""
 
 from __future__ import annotations
 
 import asyncio
-import socket
-import sys
 from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import Any, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.calls import OnFailure, OnReply, PendingCalls
-from dynamo_ray.wire.ciphers import Cipher, PythonCipher
-from dynamo_ray.wire.errors import CallError, Failure, FrameError, FrameFault
-from dynamo_ray.wire.flush_scheduler import scheduler_for
-from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
+from dynamo_ray.wire.calls import OnFailure, OnReply
+from dynamo_ray.wire.errors import CallError, Failure, FrameError
+from dynamo_ray.wire.frames import PING, pack
 from dynamo_ray.wire.handshake import ClientInfo, Welcome
-from dynamo_ray.wire.options import Handler, Options, ignore
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.lending import LendableConnection
+from dynamo_ray.wire.options import Options, ignore
+from dynamo_ray.wire.send_queue import CLOSED_HERE, CLOSED_THERE
 
-CLOSED_HERE = "closed by this side"
-CLOSED_THERE = "closed by the other side"
-_INTERNET = (socket.AF_INET, socket.AF_INET6)
-_ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import InlineConnection
+
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
 
-# Takes the socket back from other threads. Returns their unprocessed input, and whether the socket
-# is closed.
-GiveBack = Callable[[], tuple[bytes, bool]]
-
-
-class BorrowedSocket(NamedTuple):
-    """The state that C code needs to use a connection's socket (native/loop/socket.h)."""
-
-    fd: int
-    last_call: int
-    remote_ms: int
-    heard_at: float
-    cipher: Cipher | None = None
+# Called with (connection, call id, kind, fields). The call id is 0 for a one-way message.
+Handler = Callable[["Connection", int, int, list[Any]], None]
 
 
 class FrameInterceptor(Protocol):
     """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If it has a method `bind(inline connection)`, inline serving (native/loop/inline_server.h) pass
-    input to the fast path directly.
+    If it has a method `bind`, the inline server passes input to the fast path directly.
     """
 
     in_order: bool
@@ -72,7 +46,7 @@ class FrameInterceptor(Protocol):
         """Send the replies to the messages that this hook handled in the current socket read."""
 
 
-class Connection(asyncio.Protocol):
+class Connection(LendableConnection):
     """An authenticated connection, created by connect() or serve() and bound to one event loop."""
 
     def __init__(
@@ -86,57 +60,30 @@ class Connection(asyncio.Protocol):
         clock: Callable[[], float] | None = None,
     ) -> None:
         self._clock = clock = clock or runtime.monotonic
+        super().__init__(remote, options, clock())
         self.role = role
         self.welcome = remote if isinstance(remote, Welcome) else None  # None on the server's side
         self.knows_tls = isinstance(remote, Welcome) or remote.knows_tls
         # Whether the other side accepts get replies that say, for each key separately, whether
         # fewer than R owners answered.
         self.supports_rows = isinstance(remote, Welcome) or remote.supports_rows
-        self.remote_ms = remote.remote_ms  # the other side's last reported monotonic time
-        self.heard_at = clock()  # the local monotonic time at which that report arrived
         self.round_trip_s: float | None = None
-        self.closed_by: str | None = None  # why it was closed; None while it is open
         self.fault: FrameError | None = None  # set if it was closed because of invalid input
         self.late_replies = 0
-        self.chunks = 0  # the number of chunks received, used to check liveness
-        self.arrived_at = self.heard_at  # when the last chunk arrived
         self.callback_faults = 0
         self.on_close = on_close
         self.on_pinged: Callable[[Connection], None] = ignore  # called when the other side pings
-        self.inline: Any = None  # set if the event loop can serve this connection in C
+        self.inline: InlineConnection | None = None  # set if the event loop can serve it in C
         self._interceptor: FrameInterceptor | None = None
-        self._accepting = self.welcome is None
         self._parity = 0 if self._accepting else 1
-        self._calls = PendingCalls(last=-self._parity)
-        self._waiting = self._calls.waiting
         self._long_polls: set[int] = set()
         self._pings: dict[int, tuple[float, Callable[[float], None]]] = {}
         self._handler = handler
-        self._options = options
-        self._max_in_flight = options.max_in_flight
-        self._max_out_bytes = options.max_out_bytes
         # With at most this many bytes queued, `open_calls` does not consider the connection busy.
         self._busy_bytes = min(options.high_water_bytes, options.max_out_bytes // 16)
-        self._max_frame = remote.max_frame_bytes + HEADER_BYTES
-        self._reader = FrameReader(options.max_frame_bytes)
-        self._out: list[bytes] = []
-        self._out_bytes = 0
-        self._write: Callable[[bytes | memoryview], None] = ignore
-        # The unwritten rest of a chunk, if the transport paused in the middle of it.
-        self._unwritten: bytes | memoryview = b""
-        # Writes the bytes that a borrower could not send, which are already encrypted.
-        self._write_unsent: Callable[[bytes], None] = ignore
-        self._cipher: Cipher | None = None
-        self._paused = False
-        # Reading is paused while the other side is not consuming our replies.
-        self._reading_paused = False
         self._unhandled: list[list[Any]] = []  # messages received but deferred by that pause
         self._timer: asyncio.TimerHandle | None = None
-        self._stall: asyncio.TimerHandle | None = None
         self._linger: asyncio.TimerHandle | None = None
-        self._fd: int | None = None  # None if C code cannot use the socket
-        self._give_back: GiveBack | None = None  # set while other threads use the socket
-        self._unread = b""  # input that they have read but not processed
 
     @property
     def connected(self) -> bool:
@@ -153,11 +100,6 @@ class Connection(asyncio.Protocol):
             self.inline.bind(None, None, -1)
             if interceptor is not None and hasattr(interceptor, "bind"):
                 interceptor.bind(self.inline)
-
-    @property
-    def max_frame_bytes(self) -> int:
-        """The size of the largest frame that the other side accepts."""
-        return self._max_frame
 
     @property
     def address(self) -> object:
@@ -178,16 +120,6 @@ class Connection(asyncio.Protocol):
         if self._pings or self._out or self._paused:
             return False
         return not self._waiting or self._waiting.keys() <= self._long_polls
-
-    @property
-    def allows_threads(self) -> bool:
-        """Whether other threads may borrow the socket. They must not run Python code for it."""
-        return not isinstance(self._cipher, PythonCipher)
-
-    @property
-    def unsent_bytes(self) -> int:
-        written = self._transport.get_write_buffer_size() if self._paused else 0
-        return self._out_bytes + len(self._unwritten) + written
 
     def call(
         self,
@@ -233,34 +165,6 @@ class Connection(asyncio.Protocol):
             self._queue(frame)
         return refusal
 
-    def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Send a reply, even if the send queue is full. Raises FrameError if it is too long."""
-        if self.closed_by is not None or not call:
-            return
-        self.reply_frame(pack((call, kind, *fields)))
-
-    def reply_frame(self, frame: bytes) -> None:
-        if len(frame) > self._max_frame:
-            detail = f"the reply has {len(frame)} bytes, but the receiver allows {self._max_frame}"
-            raise FrameError(FrameFault.TOO_LONG, detail)
-        self.reply_frames(frame)
-
-    def reply_frames(self, frames: bytes) -> None:
-        """Queue already encoded replies. The caller must have checked the frame size limit."""
-        if self.closed_by is None:
-            self._queue(frames)
-            if self._accepting and (self._paused or self._out_bytes > self._max_out_bytes):
-                self._pause_reading()
-
-    def reply_now(self, frames: bytes) -> None:
-        """Write already encoded replies immediately, or queue them behind any unsent messages."""
-        if self._out or self._paused or self.closed_by is not None:
-            self.reply_frames(frames)
-            return
-        self._write(frames)
-        if self._paused and self._accepting:  # this write filled the transport's buffer
-            self._pause_reading()
-
     def open_calls(self) -> tuple[int, int] | None:
         """Return (last call id used, remote monotonic time in ms), for encoding fast-path calls.
 
@@ -281,23 +185,6 @@ class Connection(asyncio.Protocol):
             self.reclaim()
         return None if self._flusher.receiving or self._out else self.open_calls()
 
-    def send_now(self, frames: bytes, last: int) -> None:
-        """Send calls that the caller has already encoded. `last` is the highest call id in them.
-
-        No callbacks are registered for the replies. Use `await_call` to add them.
-        """
-        self._calls.last = last
-        if self._out or self._paused:
-            self._queue(frames)
-        else:
-            self._calls.sent = last
-            self._write(frames)
-
-    def send_soon(self, frames: bytes, last: int) -> None:
-        """Queue calls as `send_now` sends them, so that they share a write with later ones."""
-        self._calls.last = last
-        self._queue(frames)
-
     def await_call(
         self, call: int, on_reply: OnReply, on_failure: OnFailure, timeout_s: float
     ) -> None:
@@ -309,57 +196,6 @@ class Connection(asyncio.Protocol):
         self._waiting[call] = (on_reply, on_failure)
         if calls.limit(call, self._clock() + timeout_s):
             self._set_timer(timeout_s)
-
-    def lend(self) -> BorrowedSocket | None:
-        """Hand the socket and its state to the C code. Return None if the connection is busy.
-
-        The connection must not be used until `take_back` has been called.
-        """
-        if self._fd is None or self.closed_by is not None or not self._reader.at_boundary:
-            return None
-        if self._out or self._paused or self._reading_paused or self._unread:
-            return None
-        if self._transport.get_write_buffer_size() or len(self._waiting) >= self._max_in_flight:
-            return None
-        return BorrowedSocket(
-            self._fd, self._calls.last, self.remote_ms, self.heard_at, self._cipher
-        )
-
-    def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
-        """Take the socket back from C code: record its calls and reads, and send what it left."""
-        self._calls.last = self._calls.sent = last_call
-        if chunks:
-            self.chunks += chunks
-            self.arrived_at = arrived_at
-        if unsent:
-            self._write_unsent(unsent)
-            if self._paused and self._accepting:
-                self._pause_reading()
-
-    def suspend(self, give_back: GiveBack) -> None:
-        """Stop reading, because the socket is lent to other threads. Any use calls `reclaim`."""
-        self._give_back = give_back
-        self._transport.pause_reading()
-
-    def reclaim(self) -> None:
-        """Take the socket back from other threads, if they have it."""
-        give_back, self._give_back = self._give_back, None
-        if give_back is None:
-            return
-        self._unread, is_closed = give_back()
-        if is_closed:
-            self.abort(CLOSED_THERE)
-        elif self._unread:
-            self._loop.call_soon(self._read_again)  # the caller does not expect callbacks
-        else:
-            self._read_again()
-
-    def _read_again(self) -> None:
-        unread, self._unread = self._unread, b""
-        if not self._transport.is_closing():
-            self._transport.resume_reading()
-            if unread:
-                self.data_received(unread)
 
     def copy_clock_reading(self, other: Connection) -> None:
         self.remote_ms, self.heard_at = other.remote_ms, other.heard_at
@@ -417,20 +253,8 @@ class Connection(asyncio.Protocol):
             self._transport.close()
             self._linger = self._loop.call_later(_LINGER_S, self._transport.abort)
 
-    def abort(self, reason: str = CLOSED_HERE) -> None:
-        self._end(reason)
-        self._transport.abort()
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
-        self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(high=self._options.high_water_bytes)
-        self._write = self._write_unsent = self._transport.write
-        self._loop = asyncio.get_running_loop()
-        self._flusher = scheduler_for(self._loop)
-        if isinstance(transport, TlsTransport):
-            self._cipher, self._write_unsent = transport.cipher, transport.write_records
-            self._write = self._write_pieces
+        super().connection_made(transport)
         if (open_inline := getattr(self._loop, "open_inline", None)) is not None:
             self.inline = open_inline(self, transport)
             self.interceptor = self._interceptor  # binds it to the inline connection
@@ -462,44 +286,10 @@ class Connection(asyncio.Protocol):
             flusher.receiving = False
             flusher.flush()
 
-    def pause_writing(self) -> None:
-        self._paused = True
-        if self._stall is None:
-            self._watch_stall()
-
-    def resume_writing(self) -> None:
-        self._paused = False
-        if self._unwritten:
-            self._write_pieces(self._unwritten)
-        self.flush()
-        self._resume_reading()
-
     def connection_lost(self, error: Exception | None) -> None:
         if self._linger is not None:
             self._linger.cancel()  # asyncio's transport cannot be aborted once it has closed
         self._end(CLOSED_THERE if error is None else f"connection lost: {error}")
-
-    def flush(self) -> None:
-        out = self._out
-        if not out or self._paused:
-            return
-        self._out, self._out_bytes = [], 0
-        self._calls.sent = self._calls.last
-        self._write(out[0] if len(out) == 1 else b"".join(out))
-        if self._reading_paused:
-            self._loop.call_soon(self._resume_reading)
-
-    def _write_pieces(self, chunk: bytes | memoryview) -> None:
-        """Write `chunk` to a TLS transport in pieces, to limit how much it encrypts and buffers."""
-        size = self._options.high_water_bytes
-        while len(chunk) > size and not self._paused:
-            self._transport.write(memoryview(chunk)[:size])
-            chunk = memoryview(chunk)[size:]
-        if self._paused:
-            self._unwritten = chunk
-        else:
-            self._unwritten = b""
-            self._transport.write(chunk)
 
     def _intercept(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
         if self._reader.at_boundary:
@@ -567,33 +357,6 @@ class Connection(asyncio.Protocol):
         if not self._reading_paused:
             self._transport.resume_reading()
 
-    def _pause_reading(self) -> None:
-        if not self._reading_paused and self.unsent_bytes > self._max_out_bytes:
-            self._reading_paused = True
-            self._transport.pause_reading()
-
-    def _queue_first(self, frame: bytes) -> None:
-        """Send a frame ahead of all queued frames, so that pings are not delayed by the queue."""
-        if not self._out and not self._paused:
-            self._calls.sent = self._calls.last
-            self._write(frame)
-            return
-        self._queue(frame)
-        self._out.insert(0, self._out.pop())
-
-    def _queue(self, frame: bytes) -> None:
-        if not self._out and not self._paused:
-            self._flusher.add(self, self._loop)
-        self._out.append(frame)
-        self._out_bytes += len(frame)
-
-    def _refusal(self, size: int) -> Failure | None:
-        if size > self._max_frame:
-            return Failure.TOO_LONG
-        unsent = self.unsent_bytes
-        too_much = unsent + size > self._max_out_bytes
-        return Failure.OVERLOADED if unsent and too_much else None
-
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
 
@@ -610,21 +373,6 @@ class Connection(asyncio.Protocol):
         following = self._calls.next_deadline()
         if following is not None and self._timer is None:
             self._set_timer(max(0.001, following - self._clock()))
-
-    def _watch_stall(self) -> None:
-        unsent, acked = self._transport.get_write_buffer_size(), bytes_acked(self._transport)
-        self._stall = self._loop.call_later(
-            self._options.stall_s, self._on_stall, unsent, acked, context=Context()
-        )
-
-    def _on_stall(self, unsent: int, acked: int) -> None:
-        self._stall = None
-        if self.closed_by is None and self._paused:
-            has_shrunk = self._transport.get_write_buffer_size() < unsent
-            if has_shrunk or bytes_acked(self._transport) != acked:
-                self._watch_stall()
-            else:
-                self.abort(f"the other side accepted no data for {self._options.stall_s:g} s")
 
     def _end(self, reason: str) -> None:
         self.reclaim()
@@ -662,15 +410,3 @@ class Connection(asyncio.Protocol):
 def _refused(on_failure: OnFailure, failure: Failure) -> int:
     on_failure(failure)
     return 0
-
-
-def bytes_acked(transport: asyncio.Transport) -> int:
-    """Return the number of bytes that the other side has acknowledged over TCP, or 0 if unknown.
-
-    On a slow network this shows progress even while the transport's buffer does not shrink.
-    """
-    connected = transport.get_extra_info("socket")
-    if sys.platform != "linux" or getattr(connected, "family", None) not in _INTERNET:
-        return 0
-    info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED.stop)
-    return int.from_bytes(info[_ACKED], sys.byteorder)

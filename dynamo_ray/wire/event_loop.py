@@ -12,13 +12,16 @@ import math
 import select
 import selectors
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import uvloop
 
 from dynamo_ray.native import has_poller, module
 from dynamo_ray.process import green
 from dynamo_ray.wire.connections import Connection
+
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import InlineConnection, InlineServer, Library
 
 OnError = Callable[[Connection | None, BaseException], None]
 # Lends a coordinator to other threads. Returns the function that takes it back, or None.
@@ -35,37 +38,40 @@ class InlineLoop(asyncio.SelectorEventLoop):
     """An event loop that lends its members to C code while it waits."""
 
     def __init__(self) -> None:
-        self.inline_server = module().InlineServer()
-        self._connections: dict[int, Any] = {}
-        self._waits = _Selector(self.inline_server, self._connections, self._on_error)
+        compiled = module()
+        assert compiled is not None
+        self._wrap = compiled.InlineConnection
+        self.inline_server = compiled.InlineServer()
+        self._connections: dict[int, InlineConnection] = {}
+        self._waits = _Selector(compiled, self.inline_server, self._connections, self._on_error)
         super().__init__(self._waits)
 
     def call_on_wait(self, on_wait: OnWait | None) -> None:
         """Call `on_wait` whenever the loop is about to wait, and its result when the wait ends."""
         self._waits.on_wait = on_wait
 
-    def admit_callers(self, local: Any, connections: tuple[Any, ...], has_calls: bool) -> bool:
+    def admit_callers(
+        self, local: InlineConnection, connections: tuple[object, ...], has_calls: bool
+    ) -> bool:
         """Let other threads use the inline server, and return whether that worked.
 
         Only `on_wait` may call this.
         """
-        return bool(
-            self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
-        )
+        return self.inline_server.admit_callers(self._waits.epoll, local, connections, has_calls)
 
-    def open_inline(self, connection: Connection, transport: asyncio.Transport) -> Any:
+    def open_inline(self, connection: Connection, transport: asyncio.Transport) -> InlineConnection:
         """Register a connection's socket with the selector, and return its inline connection."""
-        inline = module().InlineConnection(
+        inline = self._wrap(
             self.inline_server, connection, None, getattr(transport, "cipher", None)
         )
         self._connections[transport.get_extra_info("socket").fileno()] = inline
         return inline
 
-    def local_inline(self, connection: object) -> Any:
+    def local_inline(self, connection: object) -> InlineConnection:
         """Wrap the `connection` of caller threads to their coordinator, which has no socket."""
-        return module().InlineConnection(self.inline_server, connection)
+        return self._wrap(self.inline_server, connection)
 
-    def close_inline(self, inline: Any, fd: int) -> None:
+    def close_inline(self, inline: InlineConnection, fd: int) -> None:
         inline.is_closed = True
         if self._connections.get(fd) is inline:
             del self._connections[fd]
@@ -85,12 +91,18 @@ class InlineLoop(asyncio.SelectorEventLoop):
 class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     _fd_to_key: dict[int, selectors.SelectorKey]
 
-    def __init__(self, inline_server: Any, connections: dict[int, Any], on_error: OnError) -> None:
+    def __init__(
+        self,
+        compiled: Library,
+        inline_server: InlineServer,
+        connections: dict[int, InlineConnection],
+        on_error: OnError,
+    ) -> None:
         super().__init__()
         self.epoll: int = self.fileno()
         self.on_wait: OnWait | None = None
         self._inline_server, self._on_error = inline_server, on_error
-        self._wait = module().Poller(self.epoll, inline_server, connections, on_error).wait
+        self._wait = compiled.Poller(self.epoll, inline_server, connections, on_error).wait
         self._has_events = select.poll()
         self._has_events.register(self.epoll, select.POLLIN)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import cast
 
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.encryption import (
     REJECTED_HINT,
     TLS_ERRORS,
@@ -47,7 +47,7 @@ from dynamo_ray.wire.handshake import (
     refusal,
 )
 from dynamo_ray.wire.keys import Credentials
-from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
+from dynamo_ray.wire.options import DEFAULTS, Options, ignore
 from dynamo_ray.wire.tls_transport import TlsTransport
 
 CLOSED = "the other side closed the connection during the handshake"

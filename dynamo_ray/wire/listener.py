@@ -19,7 +19,7 @@ from typing import Any
 
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, ServerTls
 from dynamo_ray.wire.errors import (
     EncryptedError,
@@ -43,7 +43,7 @@ from dynamo_ray.wire.handshake import (
 )
 from dynamo_ray.wire.handshake_protocol import HandshakeProtocol
 from dynamo_ray.wire.keys import keys_by_id
-from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
+from dynamo_ray.wire.options import DEFAULTS, Options, ignore
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
 from dynamo_ray.wire.tls_transport import TlsTransport
 

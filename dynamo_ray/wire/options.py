@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES
-
-if TYPE_CHECKING:
-    from dynamo_ray.wire.connections import Connection
-
-# Called with (connection, call id, kind, fields). The call id is 0 for a one-way message.
-Handler = Callable[["Connection", int, int, list[Any]], None]
 
 
 def ignore(*_: object) -> None:

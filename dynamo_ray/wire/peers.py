@@ -15,7 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
-from dynamo_ray.wire.connections import CLOSED_HERE, Connection
+from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.errors import (
     BusyError,
     Failure,
@@ -26,7 +26,8 @@ from dynamo_ray.wire.errors import (
 )
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import PEER, Credentials
-from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
+from dynamo_ray.wire.options import DEFAULTS, Options, ignore
+from dynamo_ray.wire.send_queue import CLOSED_HERE
 from dynamo_ray.wire.tick_alignment import until_next_tick
 
 _log = logging.getLogger("dynamo_ray.wire")

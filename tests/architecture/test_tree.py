@@ -78,10 +78,11 @@ def test_cited_rules_are_documented() -> None:
     assert not [module.path for module in all_modules() if outside.search(module.source)]
 
 
-def test_c_code_does_not_access_python_object_internals() -> None:
+def test_c_code_uses_no_private_names_of_cpython() -> None:
     """The C code avoids object internals, which differ between Python releases.
 
-    For example, Py_SIZE of the int 0 is 0 only up to Python 3.11.
+    For example, Py_SIZE of the int 0 is 0 only up to Python 3.11. This search cannot find copies
+    of private structs. The only one is in loop/openssl.c, which test_ciphers.py covers.
     """
     inside = re.compile(r"\b(Py_SIZE|ob_\w+|_Py\w+)")
     files = sorted((ROOT / "dynamo_ray" / "native").rglob("*.[ch]"))

@@ -1,17 +1,24 @@
-"""Tests that the loaded C library is the build that DYNAMO_RAY_NATIVE asks for."""
+"""Tests that the C library matches its type stub, its sources, and the requested kind of build."""
 
 from __future__ import annotations
 
+import ast
 import os
+import struct
+import subprocess
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from dynamo_ray.native import ENVIRONMENT, has_poller, module, why_unused
+from dynamo_ray.core.messages import messages, read_replies
+from dynamo_ray.native import ENVIRONMENT, FOLDER, found, has_poller, module, why_unused
 from dynamo_ray.native.openssl import has_native_cipher
+from dynamo_ray.native.sources import formats_header
 
 BUILD = os.environ.get(ENVIRONMENT, "")
+compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
 
 
 @pytest.mark.skipif(BUILD not in ("strict", "sanitize"), reason=f"needs {ENVIRONMENT}=strict")
@@ -23,8 +30,50 @@ def test_no_test_of_the_c_code_has_a_reason_to_skip_itself() -> None:
     assert find_spec("_testcapi") is not None  # makes allocations fail
 
 
-@pytest.mark.skipif(module() is None, reason="the C library is not built")
+@compiled
 def test_only_the_sanitizer_build_has_assertions_and_sanitizers() -> None:
     library = Path(module().__file__).read_bytes()
-    found = bool(module().ASSERTIONS), b"__asan_init" in library, b"__ubsan_handle" in library
-    assert found == (BUILD == "sanitize",) * 3
+    has = bool(module().ASSERTIONS), b"__asan_init" in library, b"__ubsan_handle" in library
+    assert has == (BUILD == "sanitize",) * 3
+
+
+def public(names) -> set[str]:
+    return {name for name in names if not name.startswith("_")}
+
+
+@compiled
+def test_type_stub_declares_exactly_the_names_of_the_module() -> None:
+    stub = ast.parse((FOLDER / "_compiled.pyi").read_text())
+    classes = {one.name: one.body for one in stub.body if isinstance(one, ast.ClassDef)}
+    absent = {"Poller", "crc32", "pack"} - vars(module()).keys()  # these depend on the machine
+    for name in classes.keys() - absent:
+        methods = {one.name for one in classes[name] if isinstance(one, ast.FunctionDef)}
+        fields = {one.target.id for one in classes[name] if isinstance(one, ast.AnnAssign)}
+        real = module() if name == "Library" else getattr(module(), name)
+        declared, names = public(methods | fields) - absent, public(vars(real))
+        if name == "Library":
+            declared |= classes.keys() - absent - {name}
+        assert declared == (names - vars(dict).keys() if name == "Table" else names), name
+        assert all(callable(getattr(real, method)) for method in methods - absent), name
+
+
+@compiled
+@pytest.mark.parametrize(
+    ("owner", "name", "value", "line"),
+    [
+        (messages.ClientPut, "KIND", 99, "CLIENT_PUT 99"),
+        (read_replies, "HEAD", struct.Struct(">BIQH"), "READ_REPLY_TTL_AT 5"),
+    ],
+)
+def test_changed_python_definition_makes_the_library_stale(monkeypatch, owner, name, value, line):
+    monkeypatch.setattr(owner, name, value)
+    assert f"#define {line}\n" in formats_header()
+    library, why = found.__wrapped__()
+    assert library is None and "make setup" in why
+
+
+def test_header_is_generated_without_installed_packages() -> None:
+    """A wheel is built in an environment that lacks the package's dependencies."""
+    code = "from dynamo_ray.native.sources import print_header; print_header()"
+    text = subprocess.check_output([sys.executable, "-Sc", code], cwd=FOLDER.parents[1], text=True)
+    assert text.startswith(formats_header())

@@ -23,10 +23,11 @@ from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process import forks, runtime
-from dynamo_ray.wire.connections import CLOSED_HERE, Connection
+from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
+from dynamo_ray.wire.send_queue import CLOSED_HERE
 
 REFRESH_S = 5.0
 MIN_REFRESH_S = 0.5

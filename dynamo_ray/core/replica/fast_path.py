@@ -7,9 +7,18 @@ the same results as the Python code in replica/replica.py, which handles all oth
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from dynamo_ray.core.messages.effects import Persist
+
+
+class Serving(IntEnum):
+    """The requests that a node lets C code answer while the event loop waits."""
+
+    REFUSED = 0
+    WRITES_ONLY = 1  # a read could show a change that is not in the log yet
+    READS_AND_WRITES = 2
 
 
 class FastChanges(Protocol):

@@ -131,9 +131,7 @@ static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
     bool is_packed =
         put_item(&out, fields, 0) && out.size - FRAME_HEAD <= UINT32_MAX && end_frame(&out, 0);
     PyErr_Clear(); /* the Python packer will raise its own error for the item */
-    PyObject *frame = is_packed
-                          ? PyBytes_FromStringAndSize((const char *)out.ptr, (Py_ssize_t)out.size)
-                          : Py_NewRef(Py_None);
+    PyObject *frame = is_packed ? buffer_bytes(&out) : Py_NewRef(Py_None);
     clear_buffer(&out);
     return frame;
 }

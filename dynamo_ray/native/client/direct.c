@@ -96,8 +96,7 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
     /* The write fails only if the pipe is full, which wakes the caller too. */
     if (sender->has_caller && write(sender->wake[1], "", 1) < 0) errno = 0;
     bool is_closed = sender->local == NULL && sender->in.size == 0 && is_socket_closed(sender);
-    PyObject *unread =
-        PyBytes_FromStringAndSize((const char *)sender->in.ptr, (Py_ssize_t)sender->in.size);
+    PyObject *unread = buffer_bytes(&sender->in);
     clear_buffer(&sender->in);
     uint64_t chunks = sender->sock.chunks;
     if (unread == NULL || !return_socket(&sender->sock, sender->connection)) {

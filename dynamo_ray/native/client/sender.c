@@ -73,8 +73,8 @@ static void put_single(Buffer *out, PyObject *item) {
 
 /* Write the fields of a ClientExact that follow the key of a single get. */
 static void put_exact_get(Buffer *out) {
-    static const uint8_t fields[] = {0x91, 0,    0x91, 0xC0, 0x91, 0xC0, 0x91,
-                                     0,    0x91, 0xC4, 0,    0,    0xC2};
+    static const uint8_t fields[] = {0x91, EXACT_GET, 0x91, 0xC0, 0x91, 0xC0, 0x91,
+                                     0,    0x91,      0xC4, 0,    0,    0xC2};
     append_bytes(out, (Slice){fields, sizeof fields});
 }
 
@@ -103,8 +103,7 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
 /* A request that follows others waits for the end of the loop's iteration, to share a write. */
 static bool send_request(Sender *sender, uint64_t call) {
     PyObject *method = sender->waiting > 1 ? send_soon : send_now;
-    PyObject *frame =
-        PyBytes_FromStringAndSize((const char *)sender->out.ptr, (Py_ssize_t)sender->out.size);
+    PyObject *frame = buffer_bytes(&sender->out);
     PyObject *last = PyLong_FromUnsignedLongLong(call), *sent = NULL;
     if (frame != NULL && last != NULL)
         sent = PyObject_CallMethodObjArgs(sender->connection, method, frame, last, NULL);
@@ -155,8 +154,7 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
     return PyErr_Occurred() ? -1 : 1;
 }
 
-/* submit(row, options, is_exact=False): `options` is a BatchOptions (client/transport/batching.py).
- */
+/* submit(row, options, is_exact=False): `options` is a BatchOptions tuple. */
 static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
     unsigned long long last;
@@ -197,23 +195,18 @@ static Slice read_single(Reader *reader) {
     return read_bytes(reader);
 }
 
-static PyObject *bytes_or_none(Slice slice) {
-    if (slice.ptr == NULL) Py_RETURN_NONE;
-    return PyBytes_FromStringAndSize((const char *)slice.ptr, (Py_ssize_t)slice.size);
-}
-
 static uint64_t read_single_uint(Reader *reader) {
     if (read_array(reader) != 1) reader->failed = true;
     return read_uint(reader);
 }
 
 static PyObject *decode_exact_get(Reader *reader) {
-    unsigned long long end = read_single_uint(reader), version = read_single_uint(reader);
+    unsigned long long outcome = read_single_uint(reader), version = read_single_uint(reader);
     Slice value = read_single(reader);
     unsigned long long left_ms = read_single_uint(reader);
     read_uint(reader); /* the clock, which only writes need */
     if (read_array(reader) != 0 || reader->failed || reader->ptr != reader->end) return NULL;
-    return Py_BuildValue("KKNK", end, version, bytes_or_none(value), left_ms);
+    return Py_BuildValue("KKNK", outcome, version, bytes_or_none(value), left_ms);
 }
 
 static PyObject *decode_result(Reader reader, size_t fields, uint64_t request_kind) {

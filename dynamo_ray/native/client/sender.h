@@ -46,8 +46,7 @@ typedef struct {
     Buffer out;
     /* The remaining fields belong to direct.c. */
     BorrowedSocket sock;
-    InlineConnection
-        *local; /* set if the coordinator is in this process; `sock` then has no descriptor */
+    InlineConnection *local; /* replaces the socket if the coordinator is in this process */
     Buffer in;
     int wake[2]; /* a pipe that interrupts the caller's wait; -1 until the first `borrow` */
     unsigned long loop_thread;

@@ -25,9 +25,7 @@ static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
         ok = mac != NULL;
         if (ok) PyList_SET_ITEM(macs, (Py_ssize_t)i, mac);
         if (!ok || is_put(req)) continue;
-        PyObject *value = state->ptr == NULL ? Py_NewRef(Py_None)
-                                             : PyBytes_FromStringAndSize((const char *)state->ptr,
-                                                                         (Py_ssize_t)state->size);
+        PyObject *value = bytes_or_none(*state);
         ok = value != NULL;
         if (ok) PyList_SET_ITEM(states, (Py_ssize_t)i, value);
     }
@@ -70,7 +68,7 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
 /* Return the frame of the answer, for a request that came in a frame. */
 static PyObject *answer_frame(Coordinator *coord, const Pending *req) {
     if (!encode_answer(coord, req)) return NULL;
-    return PyBytes_FromStringAndSize((const char *)coord->body.ptr, (Py_ssize_t)coord->body.size);
+    return buffer_bytes(&coord->body);
 }
 
 size_t found_bytes(const Pending *req) {

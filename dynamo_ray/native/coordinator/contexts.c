@@ -2,7 +2,7 @@
  * consists of a header and a MAC, followed by a clock. */
 #include "coordinator/coordinator.h"
 
-enum { MAC_AT = 2, MAC_SIZE = TOKEN_HEAD_SIZE - MAC_AT };
+enum { MAC_AT = TOKEN_HEAD_SIZE - MAC_SIZE };
 
 /* The parts of a MAC's input that are not stored anywhere else. */
 typedef struct {

@@ -8,13 +8,7 @@
 #include "versions/merges.h"
 #include "timing.h"
 
-enum {
-    MAX_COPIES = 8,
-    MAX_SAMPLES = 64,
-    MAX_MINT_KEYS = 64,
-    KEY_COST = 1024,
-    TOKEN_HEAD_SIZE = 18
-};
+enum { MAX_COPIES = 8, MAX_SAMPLES = 64, MAX_MINT_KEYS = 64 };
 
 /* The route of a key: its healthy owners in order, and then the stand-ins for the other owners.
  * Keys with the same owners share a route. */
@@ -78,11 +72,10 @@ struct Group {
 struct Pending {
     Pending *prev, *next;
     PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
-    InlineConnection
-        *client; /* set if the inline server began the request; `handle` may then be NULL */
-    uint64_t weight, wall_ms; /* the weight is 0 for a small request that the inline server began */
-    uint64_t call;            /* the client's call id, or 0 if the request was not a frame */
-    Slice payload;            /* the request's encoded payload, if it came as a frame */
+    InlineConnection *client;  /* set if it began inline; `handle` may then be NULL */
+    uint64_t weight, wall_ms;  /* the weight is 0 for a small request that began inline */
+    uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
+    Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
     uint64_t kind; /* of the client's message */
     bool is_strict, is_answered, handed_over;
@@ -237,8 +230,7 @@ PyObject *coord_submit_payload(Coordinator *coord, PyObject *const *args, Py_ssi
 /* ---- contexts.c */
 
 /* Rule minimal-contexts: return whether every context of a put is absent, CONCURRENT, or signed
- * for its key with the current secret. Only the slow path knows older secrets, and refuses a key.
- */
+ * for its key with the current secret. Older secrets and refusals are left to the slow path. */
 bool has_valid_contexts(const Coordinator *coord, const ClientRequest *request);
 
 /* Return the clock in a valid token. An absent token has an absent clock. */

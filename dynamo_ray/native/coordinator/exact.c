@@ -20,8 +20,8 @@ static bool open_columns(PyObject *payload, size_t count, Columns *columns) {
         return false;
     columns->read_replies = reader;
     for (size_t i = 0; i < count; i++) {
-        Slice read_reply = read_bytes(&reader);
-        if (read_reply.ptr != NULL && !is_read_reply(read_reply)) return false;
+        Slice reply = read_bytes(&reader);
+        if (reply.ptr != NULL && !is_read_reply(reply)) return false;
     }
     if (read_array(&reader) != count) return false;
     columns->ages = reader;
@@ -77,7 +77,7 @@ static bool compare(Group *group, Columns *replies, uint32_t count, uint32_t due
 int on_fetched_exact(const Coordinator *coord, Group *group, uint32_t owner, Slice payload) {
     Columns replies[MAX_COPIES];
     uint32_t count = 0;
-    PyObject *copy = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    PyObject *copy = to_bytes(payload);
     if (copy == NULL) return -1;
     group->messages[owner].reply = copy;
     if (group->has_quorum) return open_columns(copy, group->count, replies);
@@ -99,7 +99,7 @@ static uint64_t left_ms(const Row *row) {
 bool encode_exact_answer(Buffer *out, const Pending *req) {
     size_t start = begin_frame(out, 8, req->call, EXACT_DONE);
     put_array(out, req->count);
-    for (size_t i = 0; i < req->count; i++) put_uint(out, 0); /* End.DONE */
+    for (size_t i = 0; i < req->count; i++) put_uint(out, OUTCOME_DONE);
     put_array(out, req->count);
     for (size_t i = 0; i < req->count; i++)
         put_uint(out, decode_read_reply(req->rows[i].value).version);
@@ -121,10 +121,10 @@ PyObject *exact_answer_columns(const Pending *req) {
     PyObject *columns = Py_BuildValue("NNNN", PyList_New(count), PyList_New(count),
                                       PyList_New(count), PyList_New(count));
     for (Py_ssize_t i = 0; columns != NULL && i < count; i++) {
-        ReadReply read_reply = decode_read_reply(req->rows[i].value);
-        PyObject *row = Py_BuildValue("iKy#K", 0, (unsigned long long)read_reply.version,
-                                      read_reply.value.ptr, (Py_ssize_t)read_reply.value.size,
-                                      (unsigned long long)left_ms(&req->rows[i]));
+        ReadReply reply = decode_read_reply(req->rows[i].value);
+        PyObject *row =
+            Py_BuildValue("iKy#K", OUTCOME_DONE, (unsigned long long)reply.version, reply.value.ptr,
+                          (Py_ssize_t)reply.value.size, (unsigned long long)left_ms(&req->rows[i]));
         if (row == NULL) Py_CLEAR(columns);
         for (int c = 0; row != NULL && c < COLUMNS; c++)
             PyList_SET_ITEM(PyTuple_GET_ITEM(columns, c), i, Py_NewRef(PyTuple_GET_ITEM(row, c)));

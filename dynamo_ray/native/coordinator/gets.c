@@ -15,8 +15,7 @@ static Reader first_states(const Group *group) {
     return reader;
 }
 
-/* Read the end of a Fetched. Its flag is false if the node may lack some of the partition's data.
- */
+/* Read the end of a Fetched. Its flag is false if the node may lack some of the data. */
 static bool is_complete(Reader *reader) {
     return read_bool(reader) && !reader->failed && reader->ptr == reader->end;
 }

@@ -24,11 +24,8 @@ static bool within_limits(const ClientRequest *request, const Limits *limits) {
 /* Read the fields of a ClientExact that follow its keys, and fail unless it has only gets. */
 static void read_exact_gets(Reader *reader, size_t count) {
     /* The encoded entry of a get in each column: kind, value, condition, TTL and id. */
-    static const Slice entries[] = {{(const uint8_t *)"\0", 1},
-                                    {(const uint8_t *)"\xC0", 1},
-                                    {(const uint8_t *)"\xC0", 1},
-                                    {(const uint8_t *)"\0", 1},
-                                    {(const uint8_t *)"\xC4\0", 2}};
+    static const uint8_t kind[] = {EXACT_GET}, nil[] = {0xC0}, zero[] = {0}, empty[] = {0xC4, 0};
+    static const Slice entries[] = {{kind, 1}, {nil, 1}, {nil, 1}, {zero, 1}, {empty, 2}};
     for (size_t c = 0; !reader->failed && c < sizeof entries / sizeof *entries; c++) {
         if (read_array(reader) != count) reader->failed = true;
         for (size_t i = 0; !reader->failed && i < count * entries[c].size; i++)

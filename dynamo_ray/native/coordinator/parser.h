@@ -4,9 +4,6 @@
 
 #include "node/parser.h"
 
-enum { CLIENT_PUT = 40, CLIENT_GET = 41, PUT_DONE = 50, GET_DONE = 51 };
-enum { CLIENT_EXACT = 60, EXACT_DONE = 61 };
-
 /* The size limits for client requests, from core/settings.py. */
 typedef struct {
     uint64_t key_bytes, value_bytes, batch_keys, batch_bytes;

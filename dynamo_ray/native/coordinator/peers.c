@@ -49,8 +49,7 @@ bool flush_peers(Coordinator *coord) {
         peer->is_open = false;
         if (peer->out.size == 0) continue;
         PyObject *connection = Py_NewRef(peer->connection);
-        PyObject *frames =
-            PyBytes_FromStringAndSize((const char *)peer->out.ptr, (Py_ssize_t)peer->out.size);
+        PyObject *frames = buffer_bytes(&peer->out);
         PyObject *last = PyLong_FromUnsignedLongLong(peer->last), *rc = NULL;
         clear_buffer(&peer->out);
         if (frames != NULL && last != NULL)

@@ -121,7 +121,7 @@ static void move_slice(Slice *slice, const uint8_t *from, const uint8_t *to) {
 }
 
 bool copy_payload(Pending *req, Slice payload) {
-    req->source = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    req->source = to_bytes(payload);
     if (req->source == NULL) return false;
     req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
     for (size_t i = 0; i < req->count; i++) {
@@ -218,7 +218,7 @@ PyObject *coord_submit_payload(Coordinator *coord, PyObject *const *args, Py_ssi
     }
     PyObject *copy = PyBytes_FromObject(args[1]);
     if (copy == NULL) return NULL;
-    Slice payload = {(const uint8_t *)PyBytes_AS_STRING(copy), (size_t)PyBytes_GET_SIZE(copy)};
+    Slice payload = slice_of(copy);
     int rc = submit_frame(coord, args[0], copy, payload);
     Py_DECREF(copy);
     return rc < 0 ? NULL : PyBool_FromLong(rc);

@@ -1,147 +1,6 @@
-/* Implements CRC-32 (by carry-less multiplication or "slicing by 8"), BLAKE2b and MD5. */
+/* The cryptographic hashes: BLAKE2b (RFC 7693), which also signs contexts, and MD5 (RFC 1321),
+ * which only places keys. Unlike hashlib, they hash several short inputs at once. */
 #include "hash/hashes.h"
-
-static uint32_t table[8][256];
-
-static bool can_fold(void), can_fold_wide(void), use_wide;
-
-void crc32_init(void) {
-    has_fast_crc32 = can_fold();
-    use_wide = has_fast_crc32 && can_fold_wide();
-    for (uint32_t i = 0; i < 256; i++) {
-        uint32_t crc = i;
-        for (int bit = 0; bit < 8; bit++) crc = crc >> 1 ^ (crc & 1 ? 0xEDB88320u : 0);
-        table[0][i] = crc;
-    }
-    for (uint32_t i = 0; i < 256; i++)
-        for (int t = 1; t < 8; t++)
-            table[t][i] = table[t - 1][i] >> 8 ^ table[0][table[t - 1][i] & 0xFF];
-}
-
-static inline uint32_t read_le32(const uint8_t *pos) {
-    return (uint32_t)pos[3] << 24 | (uint32_t)pos[2] << 16 | (uint32_t)pos[1] << 8 | pos[0];
-}
-
-#if defined(__x86_64__)
-/* Computes the CRC 16 bytes at a time by carry-less multiplication ("folding"), as described in
- * "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel 2009. */
-#include <immintrin.h>
-
-#define TARGET_CLMUL __attribute__((target("pclmul,sse4.1")))
-enum { CHUNK = 16, MIN_FOLD = 64 };
-
-TARGET_CLMUL static inline __m128i fold_step(__m128i before, __m128i keys, __m128i next) {
-    __m128i low = _mm_clmulepi64_si128(before, keys, 0x00);
-    __m128i high = _mm_clmulepi64_si128(before, keys, 0x11);
-    return _mm_xor_si128(_mm_xor_si128(low, high), next);
-}
-
-/* Fold `size` more bytes (a multiple of CHUNK) into the accumulator `acc`, and reduce it to the
- * CRC. The result still needs its final bit inversion. */
-TARGET_CLMUL static uint32_t fold_rest(__m128i acc, const uint8_t *pos, size_t size) {
-    const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
-    const __m128i to_64 = _mm_set_epi64x(0, 0x0163CD6124);
-    const __m128i to_32 = _mm_set_epi64x(0x01F7011641, 0x01DB710641);
-    const __m128i low_words = _mm_setr_epi32(~0, 0, ~0, 0);
-    for (; size; pos += CHUNK, size -= CHUNK)
-        acc = fold_step(acc, by_one, _mm_loadu_si128((const __m128i *)pos));
-    acc = _mm_xor_si128(_mm_srli_si128(acc, 8), _mm_clmulepi64_si128(acc, by_one, 0x10));
-    __m128i rest = _mm_clmulepi64_si128(_mm_and_si128(acc, low_words), to_64, 0x00);
-    acc = _mm_xor_si128(rest, _mm_srli_si128(acc, 4));
-    rest = _mm_clmulepi64_si128(_mm_and_si128(acc, low_words), to_32, 0x10);
-    rest = _mm_clmulepi64_si128(_mm_and_si128(rest, low_words), to_32, 0x00);
-    return (uint32_t)_mm_extract_epi32(_mm_xor_si128(acc, rest), 1);
-}
-
-/* Update `crc` with `size` bytes, which must be at least MIN_FOLD and a multiple of CHUNK. The
- * caller inverts the bits of the CRC before and after the call. */
-TARGET_CLMUL static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
-    const __m128i by_four = _mm_set_epi64x(0x01C6E41596, 0x0154442BD4);
-    const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
-    __m128i lanes[4];
-    for (int i = 0; i < 4; i++) lanes[i] = _mm_loadu_si128((const __m128i *)(pos + CHUNK * i));
-    lanes[0] = _mm_xor_si128(lanes[0], _mm_cvtsi32_si128((int)crc));
-    for (pos += MIN_FOLD, size -= MIN_FOLD; size >= MIN_FOLD; pos += MIN_FOLD, size -= MIN_FOLD)
-        for (int i = 0; i < 4; i++)
-            lanes[i] =
-                fold_step(lanes[i], by_four, _mm_loadu_si128((const __m128i *)(pos + CHUNK * i)));
-    __m128i acc = lanes[0];
-    for (int i = 1; i < 4; i++) acc = fold_step(acc, by_one, lanes[i]);
-    return fold_rest(acc, pos, size);
-}
-
-static bool can_fold(void) {
-    return __builtin_cpu_supports("pclmul") && __builtin_cpu_supports("sse4.1");
-}
-#else
-enum { CHUNK = 16, MIN_FOLD = 64 };
-static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
-    (void)pos;
-    (void)size;
-    return crc;
-}
-static bool can_fold(void) { return false; }
-#endif
-
-#if defined(__x86_64__) && (defined(__clang__) || __GNUC__ >= 8) /* for vpclmulqdq */
-/* Folds 32 bytes at a time on CPUs with VPCLMULQDQ. The input needs at least MIN_WIDE bytes. */
-enum { WIDE = 2 * CHUNK, MIN_WIDE = 4 * WIDE };
-#define TARGET_VPCLMUL __attribute__((target("avx2,pclmul,vpclmulqdq")))
-
-TARGET_VPCLMUL static uint32_t fold_wide(uint32_t crc, const uint8_t *pos, size_t size) {
-    const __m256i by_eight =
-        _mm256_set_epi64x(0x014A7FE880, 0x01E88EF372, 0x014A7FE880, 0x01E88EF372);
-    const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
-    __m256i lanes[4];
-    for (int i = 0; i < 4; i++) lanes[i] = _mm256_loadu_si256((const __m256i *)(pos + WIDE * i));
-    lanes[0] = _mm256_xor_si256(
-        lanes[0], _mm256_inserti128_si256(_mm256_setzero_si256(), _mm_cvtsi32_si128((int)crc), 0));
-    for (pos += MIN_WIDE, size -= MIN_WIDE; size >= MIN_WIDE; pos += MIN_WIDE, size -= MIN_WIDE)
-        for (int i = 0; i < 4; i++) {
-            __m256i next = _mm256_loadu_si256((const __m256i *)(pos + WIDE * i));
-            __m256i low = _mm256_clmulepi64_epi128(lanes[i], by_eight, 0x00);
-            __m256i high = _mm256_clmulepi64_epi128(lanes[i], by_eight, 0x11);
-            lanes[i] = _mm256_xor_si256(_mm256_xor_si256(low, high), next);
-        }
-    __m128i acc = _mm256_castsi256_si128(lanes[0]);
-    acc = fold_step(acc, by_one, _mm256_extracti128_si256(lanes[0], 1));
-    for (int i = 1; i < 4; i++) {
-        acc = fold_step(acc, by_one, _mm256_castsi256_si128(lanes[i]));
-        acc = fold_step(acc, by_one, _mm256_extracti128_si256(lanes[i], 1));
-    }
-    return fold_rest(acc, pos, size);
-}
-
-static bool can_fold_wide(void) {
-    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq");
-}
-#else
-enum { MIN_WIDE = MIN_FOLD };
-static uint32_t fold_wide(uint32_t crc, const uint8_t *pos, size_t size) {
-    return fold(crc, pos, size);
-}
-static bool can_fold_wide(void) { return false; }
-#endif
-
-bool has_fast_crc32;
-
-uint32_t crc32_update(uint32_t before, const uint8_t *pos, size_t size) {
-    uint32_t crc = ~before;
-    if (has_fast_crc32 && size >= MIN_FOLD) {
-        size_t bulk = size - size % CHUNK;
-        crc = use_wide && bulk >= MIN_WIDE ? fold_wide(crc, pos, bulk) : fold(crc, pos, bulk);
-        pos += bulk;
-        size -= bulk;
-    }
-    for (; size >= 8; pos += 8, size -= 8) {
-        uint32_t low = read_le32(pos) ^ crc, high = read_le32(pos + 4);
-        crc = table[7][low & 0xFF] ^ table[6][low >> 8 & 0xFF] ^ table[5][low >> 16 & 0xFF] ^
-              table[4][low >> 24] ^ table[3][high & 0xFF] ^ table[2][high >> 8 & 0xFF] ^
-              table[1][high >> 16 & 0xFF] ^ table[0][high >> 24];
-    }
-    while (size--) crc = crc >> 8 ^ table[0][(crc ^ *pos++) & 0xFF];
-    return ~crc;
-}
 
 /* ---- BLAKE2b */
 
@@ -190,7 +49,10 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     }
     v[12] ^= hashed;
     if (is_last) v[14] = ~v[14];
-/* The rounds are unrolled so that each word index is a compile-time constant. */
+    /* The rounds are unrolled so that each word index is a compile-time constant. */
+    /* clang-format off */
+#define TWELVE_TIMES(F) F(0); F(1); F(2); F(3); F(4); F(5); F(6); F(7); F(8); F(9); F(10); F(11)
+/* clang-format on */
 #define WORD(round, i) m[SIGMA[(round) % 10][i]]
 #define ROUND(r)                                                 \
     mix(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));    \
@@ -201,18 +63,7 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     mix(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11)); \
     mix(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));  \
     mix(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    ROUND(0);
-    ROUND(1);
-    ROUND(2);
-    ROUND(3);
-    ROUND(4);
-    ROUND(5);
-    ROUND(6);
-    ROUND(7);
-    ROUND(8);
-    ROUND(9);
-    ROUND(10);
-    ROUND(11);
+    TWELVE_TIMES(ROUND);
     for (int i = 0; i < 8; i++) state[i] ^= v[i] ^ v[i + 8];
 }
 
@@ -255,6 +106,7 @@ void blake2b_16(uint8_t out[16], const MacKey *mac, const Slice *pieces, int cou
 }
 
 #if defined(__x86_64__)
+#include <immintrin.h>
 #define TARGET_X4 __attribute__((target("avx2")))
 
 /* One 64-bit word from each of four messages. x86 is little-endian, like BLAKE2b. */
@@ -301,18 +153,7 @@ TARGET_X4 static void finish_x4(uint8_t out[HASH_LANES][16], const uint64_t stat
     mix_x4(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11)); \
     mix_x4(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));  \
     mix_x4(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    ROUND_X4(0);
-    ROUND_X4(1);
-    ROUND_X4(2);
-    ROUND_X4(3);
-    ROUND_X4(4);
-    ROUND_X4(5);
-    ROUND_X4(6);
-    ROUND_X4(7);
-    ROUND_X4(8);
-    ROUND_X4(9);
-    ROUND_X4(10);
-    ROUND_X4(11);
+    TWELVE_TIMES(ROUND_X4);
     for (int i = 0; i < 2; i++) {
         U64x4 digest = _mm256_xor_si256(_mm256_set1_epi64x((long long)state[i]),
                                         _mm256_xor_si256(v[i], v[i + 8]));

@@ -3,7 +3,7 @@
 #include "hash/hashes.h"
 #include "table/listing.h"
 
-enum { BUCKETS = 1024, HASH_SIZE = 16 };
+enum { HASH_SIZE = 16 };
 
 /* Compute a simple state's digest, matching `digest` in core/versions/version.py. The value is
  * replaced by its hash first, so that purging the value does not change the digest. */
@@ -56,8 +56,7 @@ PyObject *entries(PyObject *Py_UNUSED(module), PyObject *args) {
         PyObject *key = PyList_GET_ITEM(keys, pos);
         if (!PyBytes_CheckExact(key)) break;
         size_t key_size = (size_t)PyBytes_GET_SIZE(key);
-        Block *block = find_block((Table *)table,
-                                  hash_key((Slice){(uint8_t *)PyBytes_AS_STRING(key), key_size}));
+        Block *block = find_block((Table *)table, hash_key(slice_of(key)));
         if (block == NULL) continue;
         StateView state;
         read_state(block, &state);
@@ -76,9 +75,7 @@ PyObject *entries(PyObject *Py_UNUSED(module), PyObject *args) {
     }
     PyObject *result = NULL;
     if (!PyErr_Occurred())
-        result =
-            Py_BuildValue("Nnn", PyBytes_FromStringAndSize((char *)out.ptr, (Py_ssize_t)out.size),
-                          pos, (Py_ssize_t)hashed);
+        result = Py_BuildValue("Nnn", buffer_bytes(&out), pos, (Py_ssize_t)hashed);
     PyMem_Free(out.ptr);
     return result;
 }

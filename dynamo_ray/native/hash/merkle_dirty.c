@@ -3,8 +3,6 @@
 #include "node/changes.h"
 #include "hash/hashes.h"
 
-enum { BUCKETS = 1024 };
-
 /* Mark a key's bucket as stale if its partition has a tree. Returns false on error. */
 static bool mark(PyObject *stale, PyObject *partition, Slice key) {
     PyObject *buckets = PyDict_GetItemWithError(stale, partition);
@@ -19,9 +17,7 @@ static bool mark(PyObject *stale, PyObject *partition, Slice key) {
 
 static bool mark_object(PyObject *stale, PyObject *partition, PyObject *key) {
     if (PyLong_CheckExact(partition) && PyBytes_CheckExact(key))
-        return mark(
-            stale, partition,
-            (Slice){(const uint8_t *)PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)});
+        return mark(stale, partition, slice_of(key));
     PyErr_SetString(PyExc_TypeError, "partitions must be int and keys must be bytes");
     return false;
 }

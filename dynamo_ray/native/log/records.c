@@ -50,30 +50,14 @@ void lay_out_body(BodyLayout *body) {
 
 void write_message_head(uint8_t *pos, const BodyLayout *body) {
     uint64_t rows = body->rows, ends = 4 * rows + 4;
+    /* clang-format off */
     const uint64_t buffers[22] = {
-        0,
-        0,
-        0,
-        4 * rows, /* partitions; without a null bitmap, because nothing is null */
-        body->key_ends,
-        0,
-        body->key_ends,
-        ends,
-        body->keys,
-        body->keys_size,
-        body->state_ends,
-        0,
-        body->state_ends,
-        ends,
-        body->states,
-        body->states_size,
-        body->hint_bits,
-        hint_bits_size(body),
-        body->hint_ends,
-        ends,
-        body->hints,
-        body->hints_size,
+        0, 0, 0, 4 * rows, /* partitions; without a null bitmap, because nothing is null */
+        body->key_ends, 0, body->key_ends, ends, body->keys, body->keys_size,
+        body->state_ends, 0, body->state_ends, ends, body->states, body->states_size,
+        body->hint_bits, hint_bits_size(body), body->hint_ends, ends, body->hints, body->hints_size,
     };
+    /* clang-format on */
     /* The numbers of rows and nulls in each column. */
     const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows - body->hinted_rows};
     pos = put_constant(pos, MESSAGE, sizeof MESSAGE);
@@ -176,7 +160,7 @@ static int64_t size_of_column(PyObject *column) {
 static Slice state_at(const Source *src, size_t row) {
     if (src->changes != NULL) return change_record(src->changes, row);
     PyObject *state = PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row);
-    return (Slice){(const uint8_t *)PyBytes_AS_STRING(state), (size_t)PyBytes_GET_SIZE(state)};
+    return slice_of(state);
 }
 
 /* Return the frame's kind byte: 2 if any state is a delta (core/versions/deltas.py), else 0. */

@@ -19,10 +19,6 @@ typedef struct {
     BodyLayout body;
 } LogFrame;
 
-static uint32_t read_le32(const uint8_t *pos) {
-    return (uint32_t)pos[3] << 24 | (uint32_t)pos[2] << 16 | (uint32_t)pos[1] << 8 | pos[0];
-}
-
 static uint64_t read_le64(const uint8_t *pos) {
     return (uint64_t)read_le32(pos + 4) << 32 | read_le32(pos);
 }

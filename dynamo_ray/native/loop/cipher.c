@@ -112,7 +112,7 @@ bool has_ended(PyObject *cipher) {
 
 /* Free `buffer` and return its content. If that is lost, the connection must not continue. */
 static PyObject *take_bytes(Cipher *cipher, Buffer *buffer) {
-    PyObject *bytes = PyBytes_FromStringAndSize((char *)buffer->ptr, (Py_ssize_t)buffer->size);
+    PyObject *bytes = buffer_bytes(buffer);
     PyMem_Free(buffer->ptr);
     if (bytes == NULL) fail(cipher, NO_MEMORY);
     return bytes;

@@ -198,7 +198,7 @@ static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
                                          "before it has returned");
         return NULL;
     }
-    Slice bytes = {(const uint8_t *)PyBytes_AS_STRING(chunk), (size_t)PyBytes_GET_SIZE(chunk)};
+    Slice bytes = slice_of(chunk);
     server->is_busy = true;
     bool ok = server_receive(conn, bytes) && server_flush(server);
     server->is_busy = false;
@@ -351,8 +351,6 @@ PyTypeObject InlineServerType = {
 };
 
 int add_inline_server(PyObject *module) {
-    return PyModule_AddType(module, &InlineServerType) ||
-                   PyModule_AddType(module, &InlineConnectionType)
-               ? -1
-               : 0;
+    if (PyModule_AddType(module, &InlineServerType)) return -1;
+    return PyModule_AddType(module, &InlineConnectionType);
 }

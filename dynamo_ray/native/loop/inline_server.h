@@ -29,12 +29,10 @@ typedef struct InlineConnection {
     PyObject *handler;   /* its Python side, with the methods `lend` and `take_back` */
     Py_ssize_t index;    /* the index of a coordinator's connection to a node, else -1 */
     char is_closed;
-    bool is_local; /* a caller thread's connection, which has no socket (caller_thread.h) */
-    bool is_muted; /* caller threads read the socket, and the event loop does not watch it */
-    Buffer input;  /* what the inline server has read but not handled; for a local connection, its
-                      answers */
-    Buffer
-        skipped; /* whole frames from before `input`, which Python gets when inline serving ends */
+    bool is_local;  /* a caller thread's connection, which has no socket (caller_thread.h) */
+    bool is_muted;  /* caller threads read the socket, and the event loop does not watch it */
+    Buffer input;   /* read but not yet handled; for a local connection, its answers */
+    Buffer skipped; /* whole frames from before `input`, which are left for Python */
     BorrowedSocket sock;
     Allowance allowance;
     int64_t small_keys; /* in this client's small requests that are unanswered and have no handle */

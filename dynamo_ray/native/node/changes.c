@@ -7,6 +7,7 @@
 Changes *new_changes(void) { return (Changes *)PyType_GenericAlloc(&ChangesType, 0); }
 
 void drop_last_change(Changes *changes) {
+    assert(changes->count > 0);
     size_t row = --changes->count;
     Change *change = &changes->rows[row];
     if (change->before != NULL) free_block(change->before);

@@ -4,13 +4,9 @@
 #include "node/node.h"
 #include "read_replies.h"
 
-/* The layout of a register's content; see HEAD and ENTRY in core/exact/content.py. */
-enum { VERSION_AT = 1, TTL_AT = 9, SINCE_AT = 17, SINCE_SIZE = 16, COUNT_AT = 49 };
-enum { CONTENT_HEAD = 51, CONTENT_ENTRY = 37 };
-
 typedef struct {
     Slice accepted, since;
-    ReadReply read_reply;
+    ReadReply reply;
 } Register;
 
 /* Remove a field with a 2-byte length from the start of `rest`. False if it is truncated. */
@@ -37,9 +33,9 @@ static bool decode_register(const Block *block, Register *reg) {
     size_t value_at = CONTENT_HEAD + (size_t)read_u16(rest.ptr + COUNT_AT) * CONTENT_ENTRY;
     if (rest.size < value_at) return false;
     reg->since = (Slice){rest.ptr + SINCE_AT, SINCE_SIZE};
-    reg->read_reply = (ReadReply){read_u64(rest.ptr + VERSION_AT),
-                                  read_u64(rest.ptr + TTL_AT),
-                                  {rest.ptr + value_at, rest.size - value_at}};
+    reg->reply = (ReadReply){read_u64(rest.ptr + VERSION_AT),
+                             read_u64(rest.ptr + TTL_AT),
+                             {rest.ptr + value_at, rest.size - value_at}};
     return true;
 }
 
@@ -74,7 +70,7 @@ static bool find_age(const Node *node, Row *row, const Register *reg) {
     Py_ssize_t size;
     long long seen_ms;
     row->age_ms = 0;
-    if (reg->read_reply.ttl_ms == 0) return true;
+    if (reg->reply.ttl_ms == 0) return true;
     PyObject *seen = item_of(node->exact.ttl_started_at, row->partition, row->key);
     if (seen == NULL || !PyArg_Parse(seen, "(y#L)", &since, &size, &seen_ms)) return false;
     if (size != SINCE_SIZE || memcmp(since, reg->since.ptr, SINCE_SIZE) != 0) return false;
@@ -83,17 +79,16 @@ static bool find_age(const Node *node, Row *row, const Register *reg) {
 }
 
 static void put_read_reply(Buffer *out, PyObject *acceptor_ids, const Register *reg) {
-    Slice head_of_stamp = {(const uint8_t *)PyBytes_AS_STRING(acceptor_ids),
-                           (size_t)PyBytes_GET_SIZE(acceptor_ids)};
+    Slice head_of_stamp = slice_of(acceptor_ids);
     size_t stamp = head_of_stamp.size + reg->accepted.size;
-    put_bytes_head(out, READ_REPLY_HEAD + stamp + reg->read_reply.value.size);
-    put_byte(out, reg->read_reply.value.ptr != NULL);
-    put_number(out, reg->read_reply.version, 8);
-    put_number(out, reg->read_reply.ttl_ms, 8);
+    put_bytes_head(out, READ_REPLY_HEAD + stamp + reg->reply.value.size);
+    put_byte(out, reg->reply.value.ptr != NULL);
+    put_number(out, reg->reply.version, 8);
+    put_number(out, reg->reply.ttl_ms, 8);
     put_number(out, stamp, 2);
     append_bytes(out, head_of_stamp);
     append_bytes(out, reg->accepted);
-    append_bytes(out, reg->read_reply.value);
+    append_bytes(out, reg->reply.value);
 }
 
 int put_read_replies(Node *node, Request *request, Buffer *out) {
@@ -111,7 +106,7 @@ int put_read_replies(Node *node, Request *request, Buffer *out) {
                          find_age(node, row, &reg);
         PyObject *acceptor_ids = is_simple ? acceptor_ids_of(exact, row->partition) : NULL;
         if (acceptor_ids == NULL) return PyErr_Occurred() ? -1 : 0;
-        if (reg.read_reply.value.size > LONG_BYTES) put_bytes(out, NULL, 0);
+        if (reg.reply.value.size > READ_REPLY_MAX_VALUE) put_bytes(out, NULL, 0);
         else put_read_reply(out, acceptor_ids, &reg);
     }
     put_array(out, request->count);

@@ -13,17 +13,18 @@ static bool wants(InlineConnection *Py_UNUSED(conn), Slice Py_UNUSED(payload),
     return kind == FETCH_EXACT || (kind >= MINT && kind <= FETCH);
 }
 
-/* `lend` calls `begin`, and returns whether reads may be answered at once, or else None. */
+/* `lend` calls `begin`, and returns a Serving (core/replica/fast_path.py). */
 static int acquire(InlineConnection *conn) {
     Node *node = (Node *)conn->path;
     PyObject *result = PyObject_CallMethod(conn->handler, "lend", NULL);
     if (result == NULL) return -1;
-    bool is_lent = result != Py_None && node->in_batch;
+    long allowed = PyLong_AsLong(result);
+    bool is_lent = (allowed == WRITES_ONLY || allowed == READS_AND_WRITES) && node->in_batch;
     if (is_lent)
-        node->serving =
-            (NodeServing){.handler = Py_NewRef(conn->handler), .may_reply = result == Py_True};
+        node->serving = (NodeServing){.handler = Py_NewRef(conn->handler),
+                                      .may_reply = allowed == READS_AND_WRITES};
     Py_DECREF(result);
-    return is_lent;
+    return allowed == -1 && PyErr_Occurred() ? -1 : is_lent;
 }
 
 /* ---- the log */
@@ -55,6 +56,7 @@ static int borrow_log(NodeServing *serving) {
 /* Return 1 if the whole frame was written, 0 if not, and -1 on error. */
 static int write_frame(BorrowedLog *log, PyObject *frame) {
     ssize_t size = PyBytes_GET_SIZE(frame), written;
+    assert(!log->is_torn); /* recovery would stop before this frame */
     if (log->fd < 0) {
         PyObject *result = PyObject_CallOneArg(log->file, frame);
         Py_XDECREF(result);

@@ -13,6 +13,9 @@
 #include "table/column.h"
 #include "functions.h"
 
+static_assert(MERGE == MINT + 1 && FETCH == MINT + 2, "kinds are indexes into Node.latency");
+static_assert(MERGED == MINTED + 1 && FETCHED == MINTED + 2, "so are those of the replies");
+
 /* Return whether a request passes the checks for deadline, partitions and epochs. */
 static bool can_serve(Node *node, const Request *request) {
     uint64_t expires_ms = request->expires_ms;
@@ -125,6 +128,7 @@ static void clear_batch(Node *node) {
 }
 
 void undo_batch(Node *node) {
+    assert(!node->is_logged);
     undo(node, 0);
     clear_batch(node);
 }
@@ -174,10 +178,6 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-static PyObject *buffer_bytes(const Buffer *buffer) {
-    return PyBytes_FromStringAndSize((const char *)buffer->ptr, (Py_ssize_t)buffer->size);
-}
-
 static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
     if (!node->in_batch) {
         PyErr_SetString(PyExc_RuntimeError, "end() was called without begin()");
@@ -205,8 +205,7 @@ static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize
     }
     double seconds = PyFloat_AsDouble(args[1]);
     if (PyErr_Occurred()) return NULL;
-    const uint8_t *pos = (const uint8_t *)PyBytes_AS_STRING(args[0]),
-                  *end = pos + PyBytes_GET_SIZE(args[0]);
+    const uint8_t *pos = slice_of(args[0]).ptr, *end = pos + PyBytes_GET_SIZE(args[0]);
     while (end - pos > FRAME_HEAD) {
         size_t size = read_u32(pos + 4);
         if (size > (size_t)(end - pos) - FRAME_HEAD) break;

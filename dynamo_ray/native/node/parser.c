@@ -33,8 +33,7 @@ static bool read_partitions(Request *request, Reader *reader) {
     return !reader->failed;
 }
 
-/* Read the header of a column, which must have one item per row. Returns false if reading failed.
- */
+/* Read the header of a column, which must have one item per row. Returns false on failure. */
 static bool begin_column(Reader *reader, size_t count) {
     if (read_array(reader) != count) reader->failed = true;
     return !reader->failed;

@@ -5,20 +5,14 @@
 #include "table/block.h"
 #include "msgpack.h"
 
-enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22 };
-enum { FETCH_EXACT = 76, FETCHED_EXACT = 77 };
 enum { EPOCH_SIZE = 8 };
-
-/* As in core/versions/expiry.py: a TTL above TTL_MAX_MS holds an absolute expiry time. */
-#define TTL_MAX_MS (UINT64_C(100) * 366 * 24 * 3600 * 1000)
-#define MAX_ENCODED_TTL (TTL_MAX_MS + (UINT64_C(1) << 48))
 
 typedef struct {
     Slice key, put_id;
     Slice value;   /* the value to mint, which is absent for a delete, or the state to merge */
     Slice context; /* a put's context: a token at a coordinator, and a clock at a node */
     union {
-        uint64_t ttl_ms; /* of a put */
+        uint64_t ttl_ms; /* of a put; above TTL_MAX_MS, it holds an absolute expiry time */
         uint64_t age_ms; /* of an exact key's value, if it has a lifetime */
     };
     uint32_t partition;

@@ -3,9 +3,6 @@
 #include "versions/mints.h"
 #include "node/node.h"
 
-/* As in core/replica/unpersisted.py. */
-enum { COMBINE_BYTES = 16 * 1024 };
-
 /* What a node holds for a key. Do not copy the struct, because `state` may point into `view`. */
 typedef struct {
     Block **entry;      /* NULL if the key is absent */

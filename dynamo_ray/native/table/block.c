@@ -31,7 +31,6 @@ enum {
     KEY_EPOCH_END = KEY_EPOCH_AT + 8,
     COUNTER_END = COUNTER_AT + 8,
     DOT_COUNTER_END = DOT_COUNTER_AT + 8,
-    INDEX_AT = COUNTER_END,
     WALL_END = WALL_AT + 8,
 };
 
@@ -114,9 +113,7 @@ Block *new_block(Slice key, Slice state, PyObject *object) {
         if (block == NULL) release_prefix(prefix);
         return block;
     }
-    object = object != NULL
-                 ? Py_NewRef(object)
-                 : PyBytes_FromStringAndSize((const char *)state.ptr, (Py_ssize_t)state.size);
+    object = object != NULL ? Py_NewRef(object) : to_bytes(state);
     if (object == NULL) return NULL;
     Block *block = alloc_block(key, BOXED, sizeof object);
     if (block == NULL) Py_DECREF(object);
@@ -226,14 +223,10 @@ uint64_t block_end_ms(const Block *block) {
     if (block->kind == (VALUE | HAS_EXPIRY)) return read_u64(after_key(block) + sizeof(Packed));
     if (block->kind != BOXED) return 0;
     PyObject *object = boxed_object(block);
-    return state_end_ms(
-        (Slice){(const uint8_t *)PyBytes_AS_STRING(object), (size_t)PyBytes_GET_SIZE(object)});
+    return state_end_ms(slice_of(object));
 }
 
-PyObject *key_object(const Block *block) {
-    return PyBytes_FromStringAndSize((const char *)block->key,
-                                     (Py_ssize_t)read_u32(block->key_size));
-}
+PyObject *key_object(const Block *block) { return to_bytes(block_key(block)); }
 
 PyObject *state_object(const Block *block) {
     if (block->kind == BOXED) return Py_NewRef(boxed_object(block));

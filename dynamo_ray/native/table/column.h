@@ -1,8 +1,7 @@
 /* A lazily built Python list. Most columns are never read, so no object per row is created. */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "bytes.h"
 
 /* A callback that builds column `field` of the object `owner` as a new list, or NULL on error. */
 typedef PyObject *(*ListBuilder)(PyObject *owner, int field);

@@ -41,7 +41,7 @@ static PyObject *listing_item(Listing *listing, Py_ssize_t pos) {
         return NULL;
     }
     Slice key = key_at(listing, (size_t)pos);
-    return PyBytes_FromStringAndSize((const char *)key.ptr, (Py_ssize_t)key.size);
+    return to_bytes(key);
 }
 
 /* Return one key, or a list of keys for a slice. */

@@ -130,6 +130,7 @@ static void sub_usage(Table *table, const Block *block) {
 
 Block *replace_block(Table *table, Block **entry, Block *block) {
     Block *before = *entry;
+    assert(are_equal(block_key(before), block_key(block)));
     *entry = block;
     sub_usage(table, before);
     add_usage(table, block);
@@ -137,6 +138,7 @@ Block *replace_block(Table *table, Block **entry, Block *block) {
 }
 
 bool add_block(Table *table, Key key, Block *block) {
+    assert(find_entry(table, key) == NULL);
     if (!ensure_cap(table)) {
         PyErr_NoMemory();
         return false;

@@ -54,12 +54,17 @@ uint16_t intern_prefix(const uint8_t *prefix) {
     return number;
 }
 
-void retain_prefix(uint16_t number) { prefixes[number].refcount++; }
+static Prefix *interned(uint16_t number) {
+    assert(number != NO_PREFIX && number < used && prefixes[number].refcount > 0);
+    return &prefixes[number];
+}
 
-const uint8_t *prefix_bytes(uint16_t number) { return prefixes[number].bytes; }
+void retain_prefix(uint16_t number) { interned(number)->refcount++; }
+
+const uint8_t *prefix_bytes(uint16_t number) { return interned(number)->bytes; }
 
 void release_prefix(uint16_t number) {
-    Prefix *prefix = &prefixes[number];
+    Prefix *prefix = interned(number);
     if (--prefix->refcount) return;
     uint16_t *link = chain_of(prefix->bytes);
     while (*link != number) link = &prefixes[*link].next;

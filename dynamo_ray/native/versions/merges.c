@@ -2,7 +2,6 @@
 
 /* The search for puts that were minted twice takes quadratic time, so it needs a limit. */
 enum { MAX_VERSIONS = 1024 };
-enum { MAX_IDLE_MARKS = 64 }; /* as in core/versions/duplicate_puts.py */
 
 /* ---- clocks */
 

@@ -1,34 +1,14 @@
-/* Field offsets and checks for encoded states (layout: core/versions/version.py). A state is
+/* Checks for encoded states (layout: core/versions/version.py). A state is
  * "simple" if it has one writer and one version, and that version is the writer's latest event. */
 #pragma once
 
 #include "bytes.h"
 
-enum {
-    WRITER_AT = 13,
-    COUNTER_AT = 43,
-    DOT_COUNTER_AT = 55,
-    KIND_AT = 63,
-    WALL_AT = 64,
-    EXPIRY_AT = 72,
-    PUT_ID_AT = 80,
-    LENGTH_AT = 96,
-    PAYLOAD_AT = 100,
-    KEY_EPOCH_AT = 35, /* the key epoch, which is the last part of the writer id */
-    DOT_SIZE = 38,
-    PREFIX_SIZE = KEY_EPOCH_AT - WRITER_AT,
-};
-enum { VALUE = 0, TOMBSTONE = 1, PURGED = 2 }; /* kinds of versions */
-/* These constants apply to every state, whereas the offsets above are for simple states only. */
-enum { WRITERS_AT = 1, EXTRA_DOTS_AT = 5, VERSIONS_AT = 9 }; /* the three counts */
-enum { CLOCK_AT = 13, WRITER_SIZE = 38, WRITER_ID_SIZE = 30, EXTRA_DOT_SIZE = 12 };
-enum { VERSION_SIZE = 49, KIND_IN_VERSION = 12, WALL_IN_VERSION = 13, EXPIRY_IN_VERSION = 21 };
-enum { PUT_ID_IN_VERSION = 29, LENGTH_IN_VERSION = 45 };
-enum { PUT_ID_SIZE = 16, NODE_ID_SIZE = 8, VALUE_HASH_SIZE = 16 };
-enum { DELTA_RECORD = 2 }; /* the first byte of a delta in the log (core/versions/deltas.py) */
+/* A writer id is a prefix (node and incarnation) and a key epoch. A dot adds a counter to it. */
+enum { KEY_EPOCH_AT = WRITER_AT + PREFIX_SIZE, DOT_SIZE = WRITER_SIZE };
 
-static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {1};
-static const uint8_t SIMPLE_HEAD[WRITER_AT] = {1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1};
+static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {STATE_FORMAT};
+static const uint8_t SIMPLE_HEAD[WRITER_AT] = {STATE_FORMAT, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1};
 
 static inline bool is_simple(const uint8_t *state, size_t size) {
     return size >= PAYLOAD_AT && memcmp(state, SIMPLE_HEAD, WRITER_AT) == 0 &&

@@ -1,7 +1,6 @@
 #include "versions/versions.h"
 
-/* A mark is a writer id that consists of an all-zero node id, a put id and one of three suffixes.
- */
+/* A mark is a writer id made of an all-zero node id, a put id and one of three suffixes. */
 enum { SUFFIX_IN_MARK = NODE_ID_SIZE + PUT_ID_SIZE };
 static const uint8_t REPLACED[WRITER_ID_SIZE - SUFFIX_IN_MARK] = {255, 255, 255, 255, 255, 255};
 

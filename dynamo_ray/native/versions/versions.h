@@ -83,7 +83,9 @@ static inline Version next_version(const State *state, const Version *version) {
     for (Version version = first_version(state); version.fields != NULL; \
          version = next_version(state, &version))
 
-static inline uint64_t dot_counter(const Version *version) { return read_u64(version->fields + 4); }
+static inline uint64_t dot_counter(const Version *version) {
+    return read_u64(version->fields + COUNTER_IN_VERSION);
+}
 
 static inline const uint8_t *put_id_of(const Version *version) {
     return version->fields + PUT_ID_IN_VERSION;

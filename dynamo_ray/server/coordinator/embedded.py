@@ -18,11 +18,11 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
-from dynamo_ray.wire.connections import BorrowedSocket
 from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES, FrameReader, pack
 from dynamo_ray.wire.keys import CLIENT
+from dynamo_ray.wire.lending import BorrowedSocket
 
 READY_S = 5.0
 

@@ -49,6 +49,7 @@ from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.tick_alignment import until_next_tick
 
 if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import Coordinator, InlineConnection
     from dynamo_ray.server.coordinator.server import CoordinatorServer
     from dynamo_ray.wire.connections import Connection
     from dynamo_ray.wire.event_loop import InlineLoop
@@ -68,7 +69,7 @@ ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: E
 
 
 class CoordinatorFastPath:
-    def __init__(self, server: CoordinatorServer, compiled: Any) -> None:
+    def __init__(self, server: CoordinatorServer, compiled: Coordinator) -> None:
         self._server = server
         self._compiled = compiled
         self._indexes: dict[bytes, int] = {}
@@ -84,20 +85,19 @@ class CoordinatorFastPath:
 
     @property
     def in_flight(self) -> int:
-        return int(self._compiled.in_flight + self._compiled.waiting)
+        return self._compiled.in_flight + self._compiled.waiting
 
     @property
     def deletes(self) -> int:
         """The number of deletes among the keys that `stats` counts as puts."""
-        return int(self._compiled.deletes)
+        return self._compiled.deletes
 
     def stats(self) -> tuple[Any, ...]:
         """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
 
         Each item is a pair: the number of keys served, and the data of a latency histogram.
         """
-        stats: tuple[Any, ...] = self._compiled.stats()
-        return stats
+        return self._compiled.stats()
 
     def submit(
         self,
@@ -162,7 +162,7 @@ class CoordinatorFastPath:
         self._update_routes()
         return self._server.settings.times.timeout_max_s
 
-    def admit_callers(self, loop: InlineLoop, local: Any) -> bool:
+    def admit_callers(self, loop: InlineLoop, local: InlineConnection) -> bool:
         """Let other threads serve their own requests on `local`. Return whether that worked."""
         if self._compiled.unanswered or self.lend() is None:
             return False
@@ -180,7 +180,7 @@ class CoordinatorFastPath:
         self.end()
         while self._admit_waiting(0.0):
             pass
-        self._watch_backlog()
+        self._restart_backlog_if_idle()
 
     def _admit_waiting(self, before: float) -> bool:
         """Take a request from the backlog that needs Python or is older than `before`, if any."""
@@ -195,7 +195,7 @@ class CoordinatorFastPath:
                 server.on_message(waiting[0], call, kind, fields)
         return waiting is not None
 
-    def _watch_backlog(self) -> None:
+    def _restart_backlog_if_idle(self) -> None:
         if self._compiled.waiting and not self._compiled.unanswered and self._restarting is None:
             self._restarting = self._server.spawn(self._restart_backlog())
 
@@ -217,7 +217,7 @@ class CoordinatorFastPath:
                     act(now, *one)
                 except Exception:  # the remaining callers must still get their replies
                     _log.exception("unexpected error while finishing a fast-path request")
-        self._watch_backlog()
+        self._restart_backlog_if_idle()
 
     def _hand_over(
         self,
@@ -384,7 +384,7 @@ class ClientFrames:
     def __init__(
         self,
         fast_path: CoordinatorFastPath,
-        compiled: Any,
+        compiled: Coordinator,
         server: CoordinatorServer,
         connection: Connection,
     ) -> None:
@@ -434,7 +434,7 @@ class ClientFrames:
             server.requests += 1
         return begun
 
-    def bind(self, inline: Any) -> None:
+    def bind(self, inline: InlineConnection) -> None:
         inline.bind(self._compiled, self, -1)
 
     def allowance(self) -> Allowance:
@@ -450,16 +450,15 @@ class ClientFrames:
 class NodeFrames:
     in_order = False  # replies may be processed in any order
 
-    def __init__(self, fast_path: CoordinatorFastPath, compiled: Any, index: int) -> None:
+    def __init__(self, fast_path: CoordinatorFastPath, compiled: Coordinator, index: int) -> None:
         self.take = partial(compiled.take, index)
         self.take_frames = partial(compiled.take_frames, index)
         self.begin = compiled.begin_chunk
         self.end = compiled.end_chunk
         self._bound = compiled, fast_path, index
 
-    def bind(self, inline: Any) -> None:
-        compiled, fast_path, index = self._bound
-        inline.bind(compiled, fast_path, index)
+    def bind(self, inline: InlineConnection) -> None:
+        inline.bind(*self._bound)
 
 
 def _unpack(payload: bytes | None) -> Any:

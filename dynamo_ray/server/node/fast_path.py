@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from dynamo_ray.core.replica.fast_path import FastChanges, Serving
 from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
 
 if TYPE_CHECKING:
-    from dynamo_ray.core.replica.fast_path import FastChanges
+    from dynamo_ray.native._compiled import InlineConnection
     from dynamo_ray.server.node.server import NodeServer
     from dynamo_ray.storage.log import BorrowedLog
     from dynamo_ray.wire.connections import Connection
@@ -46,14 +47,16 @@ class NodeFastPath:
 
     # ---- inline serving (native/node/inline.c)
 
-    def bind(self, inline: Any) -> None:
+    def bind(self, inline: InlineConnection) -> None:
         inline.bind(self._compiled.path, self, -1)
 
-    def lend(self) -> bool | None:
+    def lend(self) -> Serving:
         """Let the C code serve requests, and return which of them it may answer."""
         # The inline server reads the clocks itself.
-        is_lent = self._compiled.begin(self._server.placement.ring, 0, 0)
-        return self._server.node.may_reply_at_once if is_lent else None
+        if not self._compiled.begin(self._server.placement.ring, 0, 0):
+            return Serving.REFUSED
+        may_read = self._server.node.may_reply_at_once
+        return Serving.READS_AND_WRITES if may_read else Serving.WRITES_ONLY
 
     def lend_log(self) -> BorrowedLog | None:
         return self._server.lend_log()

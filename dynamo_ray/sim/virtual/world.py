@@ -269,8 +269,8 @@ class Process(asyncio.AbstractEventLoop):
             self.inline_server = compiled.InlineServer(runtime.monotonic, runtime.wall_ms)
 
     def open_inline(self, connection: Any, stream: Stream) -> Any:
-        if self.inline_server is not None:
-            stream.inline = module().InlineConnection(
+        if self.inline_server is not None and (compiled := module()) is not None:
+            stream.inline = compiled.InlineConnection(
                 self.inline_server, connection, stream.write_some
             )
         return stream.inline

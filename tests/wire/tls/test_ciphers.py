@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 
 from dynamo_ray.native import module
-from dynamo_ray.native.openssl import has_native_cipher, native_cipher
+from dynamo_ray.native.openssl import NEWEST_PYTHON, has_native_cipher, native_cipher
 from dynamo_ray.wire.certificates import load_certificates
 from dynamo_ray.wire.ciphers import RECORD_BYTES, PythonCipher, new_cipher
 from dynamo_ray.wire.tls_transport import TlsTransport
@@ -51,7 +51,14 @@ def sides(request, folder):
 def test_native_cipher_exists_if_openssl_is_a_shared_library():
     """This fails if a new Python changes the private structure that native/loop/openssl.c reads."""
     path = getattr(sys.modules["_ssl"], "__file__", None)
-    assert has_native_cipher() == (path is not None and hasattr(ctypes.CDLL(path), "SSL_read"))
+    is_shared = path is not None and hasattr(ctypes.CDLL(path), "SSL_read")
+    assert has_native_cipher() == (is_shared and sys.version_info[:2] <= NEWEST_PYTHON)
+
+
+@needs_native
+def test_native_cipher_is_not_used_on_an_untested_python(monkeypatch):
+    monkeypatch.setattr("dynamo_ray.native.openssl.NEWEST_PYTHON", (3, sys.version_info[1] - 1))
+    assert not has_native_cipher()
 
 
 @needs_native

@@ -1,0 +1,268 @@
+"""The types of the C extension. Its docstrings are in the C files."""
+
+from array import array
+from asyncio import AbstractEventLoop, Future
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set, Sized
+from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
+
+from typing_extensions import Buffer
+
+from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
+from dynamo_ray.core.replica.forest import DirtyKeys
+
+_T = TypeVar("_T")
+_Map: TypeAlias = dict[bytes, bytes]  # a Table, which the state machines take for a dict
+_Clock: TypeAlias = Callable[[], float]
+_Histogram: TypeAlias = tuple[Sequence[int], float]  # the count per bucket, and total seconds
+_Results: TypeAlias = tuple[list[Any], list[Any]]  # answers, and requests for the slow path
+_Admit: TypeAlias = Callable[[int, int, int, int], FastPathRequest | None]
+_Route: TypeAlias = tuple[bytes, tuple[int, ...], bytes]
+_Row: TypeAlias = tuple[Any, ...]
+
+@type_check_only
+class Library(Protocol):
+    """The module itself, as `native.module()` returns it."""
+
+    SOURCES: int
+    ASSERTIONS: int
+    MAX_PIPELINED: int
+    Table: type[Table]
+    Node: type[Node]
+    Coordinator: type[Coordinator]
+    InlineServer: type[InlineServer]
+    InlineConnection: type[InlineConnection]
+    Poller: type[Poller]  # only on Linux
+    Sender: type[Sender]
+    FoundBase: type[FoundBase]
+    def crc32(self, data: Buffer, /) -> int: ...  # like `pack`, only if the CPU makes it fast
+    def pack(self, fields: Sequence[Any], /) -> bytes | None: ...
+    def mark_stale(self, stale: dict[int, bytearray], dirty: list[DirtyKeys], /) -> None: ...
+    def find_stale(
+        self, keys: Sequence[bytes], start: int, stop: int, stale: Buffer, /
+    ) -> list[tuple[int, bytes]]: ...
+    def entries(
+        self, states: _Map, keys: list[bytes], start: int, max_bytes: int, /
+    ) -> tuple[bytes, int, int]: ...
+    def record_frame(
+        self,
+        partitions: Sequence[int],
+        keys: Sequence[bytes],
+        states: Sequence[bytes | None],
+        hints: Sequence[bytes | None],
+        seed: int,
+        segment: int,
+        offset: int,
+        position: int,
+        max_bytes: int,
+        /,
+    ) -> bytes | None: ...
+    def fill(self, table: _Map, partition: int, rows: int, /, *columns: Buffer) -> bool: ...
+    def replay(self, log: Buffer, at: int, /, *state: object) -> tuple[int, int, int, int, int]: ...
+    def types_of(self, items: Iterable[object], /) -> set[type]: ...
+    def length_of(self, items: Sequence[Sized | None], /) -> int: ...
+    def longest_of(self, items: Sequence[Sized | None], /) -> int: ...
+    def put_ids(self, seed: bytes, count: int, /) -> list[bytes]: ...
+    def written_of(self, kind: type[_T], contexts: list[bytes], /) -> list[_T]: ...
+    def load_openssl(self, path: str, version: int, /) -> bool: ...
+    def native_cipher(self, ssl_socket: object, /) -> Cipher | None: ...
+
+class Table(_Map):
+    content: int
+    tombstones: int
+    expiring: int
+    def listed(self) -> Sequence[bytes]: ...
+    def arrange(self, keys: int, /) -> int: ...
+    def unarranged(self) -> None: ...
+    def count_dead(self, wall_ms: int, step: int, /) -> tuple[int, int]: ...
+    @staticmethod
+    def ranged(
+        tables: list[_Map], prefix: bytes, after: bytes, most: int, with_states: bool, /
+    ) -> tuple[list[bytes], list[bytes]]: ...
+
+class Node:
+    changes: FastChanges | None
+    def __init__(
+        self,
+        maps: list[_Map],
+        results: type[FastResults],
+        max_mint_ms: int,
+        batch_bytes: int,
+        siblings: int,
+        sibling_bytes: int,
+        /,
+    ) -> None: ...
+    def begin(
+        self,
+        writer_prefix: bytes,
+        last_key_epoch: array[int],
+        ended_keys: set[bytes],
+        young_put_ids: _Map,
+        old_put_ids: _Map,
+        owned: Set[int],
+        doubted: Set[int],
+        epochs: tuple[bytes | None, ...],
+        hints: dict[bytes, bytes],
+        hint_room: int,
+        delta_threshold: int,
+        now_ms: int,
+        wall_ms: int,
+        /,
+    ) -> None: ...
+    def begin_exact(
+        self,
+        maps: list[_Map],
+        voting: dict[int, bytes],
+        pending: Mapping[tuple[int, bytes], object],
+        ttl_started_at: Mapping[tuple[int, bytes], tuple[bytes, int]],
+        /,
+    ) -> None: ...
+    def take(self, payload: Buffer, /) -> bool: ...
+    def take_frames(self, chunk: Buffer, /) -> int: ...
+    def end(self) -> FastResults: ...
+    def record_latency(self, replies: bytes, seconds: float, /) -> None: ...
+    def latencies(self) -> tuple[_Histogram, ...]: ...
+
+class Coordinator:
+    in_flight: int
+    unanswered: int
+    waiting: int
+    deletes: int
+    recent_ms: int
+    exact_quorum: int
+    min_timeout_to_wait_s: float
+    allows_absolute_ttl: bool
+    def __init__(
+        self,
+        mac_key: bytes,
+        token_prefix: bytes,
+        key_bytes: int,
+        value_bytes: int,
+        batch_keys: int,
+        batch_bytes: int,
+        linger_s: float,
+        r: int,
+        w: int,
+        /,
+    ) -> None: ...
+    def set_callbacks(
+        self, now: _Clock, wall: _Clock, end: Callable[[_Results], None], /
+    ) -> None: ...
+    def set_routes(self, route_of: tuple[int, ...], routes: tuple[_Route, ...], /) -> None: ...
+    def connect(
+        self,
+        index: int,
+        connection: object,
+        start_s: float,
+        late_s: float,
+        inline: InlineConnection | None = None,
+        is_slow: bool = False,
+        /,
+    ) -> None: ...
+    def begin(self, now: float, wall_ms: int, /) -> None: ...
+    def begin_chunk(self, size: int, /) -> bool: ...
+    def submit(
+        self, request: FastPathRequest, columns: _Row, kind: int, is_strict: bool, quorum: int, /
+    ) -> int: ...
+    def submit_frames(self, admit: _Admit, chunk: bytes, /) -> int: ...
+    def submit_payload(self, admit: _Admit, payload: Buffer, /) -> bool: ...
+    def take(self, index: int, payload: Buffer, /) -> bool: ...
+    def take_frames(self, index: int, chunk: bytes, /) -> int: ...
+    def take_waiting(self, before: float, /) -> tuple[Any, bytes] | None: ...
+    def hand_over(self) -> None: ...
+    def hand_over_late(self, now: float, tick_s: float, /) -> None: ...
+    def hand_over_late_mints(self, until: float, /) -> None: ...
+    def end(self) -> _Results | None: ...
+    def end_chunk(self, connection: object, /) -> None: ...
+    def mint_latencies(self) -> list[tuple[int, int, list[float]]]: ...
+    def stale_reads(self) -> tuple[list[tuple[bytes, int]], list[int]]: ...
+    def stats(self) -> tuple[tuple[int, _Histogram], ...]: ...
+
+class InlineServer:
+    chunks: int
+    ends: int
+    def __init__(self, now: _Clock | None = None, wall_ms: _Clock | None = None, /) -> None: ...
+    def admit_callers(
+        self, epoll: int, local: InlineConnection, nodes: tuple[object, ...], has_calls: bool, /
+    ) -> bool: ...
+    def end(self) -> None: ...
+
+class InlineConnection:
+    is_closed: bool
+    def __init__(
+        self,
+        server: InlineServer,
+        connection: object,
+        write: Callable[[bytes], int] | None = None,
+        cipher: object = None,
+        /,
+    ) -> None: ...
+    def bind(self, path: Node | Coordinator | None, handler: object, index: int, /) -> None: ...
+    def receive(self, chunk: bytes, /) -> None: ...
+
+class Poller:
+    def __init__(
+        self,
+        epoll: int,
+        server: InlineServer,
+        connections: dict[int, InlineConnection],
+        on_error: Callable[[Any, BaseException], None],
+        /,
+    ) -> None: ...
+    def wait(self, seconds: float | None, /) -> list[tuple[int, int]]: ...
+
+class Cipher:
+    is_ended: bool
+    problem: str | None
+    def encrypt(self, plain: Buffer, /) -> bytes: ...
+    def decrypt(self, records: bytes, /) -> bytes: ...
+
+class Sender:
+    connection: Any
+    has_socket: bool
+    has_caller: bool
+    is_open: bool
+    is_pipelined: bool
+    is_used: bool
+    in_order: bool
+    waiting: int
+    contended_at: float
+    sent_at: float
+    default_s: float
+    extended_s: float
+    min_timeout_s: float
+    def __init__(
+        self,
+        connection: object,
+        loop: AbstractEventLoop,
+        now: _Clock,
+        on_first: Callable[..., None],
+        on_fallback: Callable[..., None],
+        /,
+    ) -> None: ...
+    def submit(self, row: _Row, options: _Row, is_exact: bool = False, /) -> Future[Any] | None: ...
+    def call(self, row: _Row, options: _Row, waiter: object, is_exact: bool, /) -> Any: ...
+    def borrow(self, socket: _Row, local: InlineConnection = ..., /) -> None: ...
+    def give_back(self) -> tuple[int, bytes, bool]: ...
+    def begin(self, size: int, /) -> bool: ...
+    def take(self, payload: Buffer, /) -> bool: ...
+    def take_frames(self, chunk: bytes, /) -> int: ...
+    def end(self, connection: object, /) -> None: ...
+    def detach(self) -> tuple[int, _Row, _Row, Any, int, float] | None: ...
+    def latencies(self) -> tuple[int, float, float]: ...
+
+class FoundBase:
+    degraded: bool
+    value: bytes | None
+    def __init__(
+        self, state: bytes | None, mac: bytes, degraded: bool, resolver: object = None
+    ) -> None: ...
+    @classmethod
+    def all_of(
+        cls,
+        states: Sequence[bytes | None],
+        macs: Sequence[bytes],
+        degraded: Sequence[bool],
+        resolver: object,
+        /,
+    ) -> list[Self]: ...
