@@ -15,6 +15,7 @@ simulations := tests/sim tests/core/exact $(wildcard tests/*/sim)
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
 on_ray := RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow'
 first_on_ray := tests/actors/test_lifecycle.py
+c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12
 ray ?= 2.49.0
@@ -70,12 +71,13 @@ sanitize: setup
 lint: setup
 	@$(run) ruff check --quiet --output-format concise .
 	@$(run) ruff format --check --quiet .
-	@.venv/bin/clang-format --dry-run --Werror $$(find dynamo_ray/native -name '*.[ch]')
+	@.venv/bin/clang-format --dry-run --Werror $(c_files)
 	@$(run) mypy
 
 format: setup
 	@$(run) ruff check --quiet --select I --fix .
 	@$(run) ruff format --quiet .
+	@.venv/bin/clang-format -i $(c_files)
 
 docs: setup
 	@$(run) docs.generate_api

@@ -70,6 +70,7 @@ class NodeStatus:
     tls: dict[str, Any] = field(default_factory=dict)
     live_keys: int = 0  # unlike `keys`, without deleted and expired keys
     live_keys_estimated: bool = False
+    fast_path: bool = False  # whether the node reports that it uses the C extension
 
     @property
     def answers_reads(self) -> bool:
@@ -187,7 +188,7 @@ def status_from(
         one = {"name": record.name, "address": f"{record.host}:{record.port}", **answer}
         one.pop("metrics", None)
         one.pop("following", None)
-        coordinators.append({**one, "state": answer.get("state", "up")})
+        coordinators.append({**one, **_fast_path(answer), "state": answer.get("state", "up")})
     status = Status(
         config.name,
         config.cluster_id.hex(),
@@ -225,7 +226,12 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
     )
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
-    return NodeStatus(name, state, zone, machine=machine, **reported)
+    return NodeStatus(name, state, zone, machine=machine, **reported | _fast_path(own))
+
+
+def _fast_path(answer: dict[str, Any]) -> dict[str, Any]:
+    """Derive the field `fast_path` from `lane`, which members of earlier releases report too."""
+    return {"fast_path": answer["lane"] == "native"} if "lane" in answer else {}
 
 
 def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:

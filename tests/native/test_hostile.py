@@ -131,11 +131,11 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock) -> None:
 def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811
     async def scenario() -> None:
         rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
-        coordinator_path = Cluster(clock, with_fast_path=True)
-        coordinator_path.server.exact_requests.has_quorum_reads = True
-        coordinator_path.server._fast_path.begin(clock.now, WALL_MS)
+        cluster = Cluster(clock, with_fast_path=True)
+        cluster.server.exact_requests.has_quorum_reads = True
+        cluster.server._fast_path.begin(clock.now, WALL_MS)
         compiled, partition = (
-            coordinator_path.server._fast_path._compiled,
+            cluster.server._fast_path._compiled,
             partition_of(KEYS[0], 16),
         )
         fetch = pack((1, FetchExact.KIND, 0, RING.epoch_of(partition), [KEYS[0]], [partition]))
@@ -150,14 +150,14 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
             payload = damaged(rng, request) if rng.random() < 0.5 else request
             taken["request"] += compiled.submit_payload(lambda *_: handle, payload)
             compiled.end()
-            coordinator_path.gather_all()
-            for node, _, call, _ in coordinator_path.waiting:
+            cluster.gather_all()
+            for node, _, call, _ in cluster.waiting:
                 reply = pack((call, FetchedExact.KIND, [reading], [5]))[HEADER_BYTES:]
-                index = coordinator_path.server._fast_path._indexes[node]
+                index = cluster.server._fast_path._indexes[node]
                 taken["reply"] += compiled.take(index, damaged(rng, reply))
             compiled.hand_over()
             compiled.end()
-            coordinator_path.waiting.clear()
+            cluster.waiting.clear()
         assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
 
     asyncio.run(scenario())

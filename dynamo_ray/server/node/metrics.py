@@ -58,7 +58,7 @@ class NodeMetrics:
 
     def metrics(self) -> dict[str, Rows]:
         took = dict(self._latencies)
-        rows = self._compiled.latencies() if self._compiled else [()] * len(FAST)
+        rows = self._compiled.latencies() if self._compiled else [((), 0.0)] * len(FAST)
         fast = {kind: Histogram(*row) for kind, row in zip(FAST, rows, strict=True)}
         for kind, one in fast.items():
             took[kind] = took.get(kind, Histogram()) + one
