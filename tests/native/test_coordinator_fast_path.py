@@ -688,21 +688,21 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._load_routes()
-            coordinator_path, ticket = (
+            native, ticket = (
                 coordinator_fast_path._compiled,
                 SimpleNamespace(deadline=clock.now + 1),
             )
-            coordinator_path.begin(clock.now, WALL_MS)
+            native.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
             try:
-                is_begun = coordinator_path.submit(ticket, columns, ClientPut.KIND, False, 1)
+                is_begun = native.submit(ticket, columns, ClientPut.KIND, False, 1)
             except MemoryError:
                 is_begun = False
             memory.remove_mem_hooks()
             if not is_begun:
-                assert coordinator_path.in_flight == 0
+                assert native.in_flight == 0
                 continue
-            first = coordinator_path.end()
+            first = native.end()
             cluster.gather_all()
             replies = [
                 (
@@ -714,10 +714,10 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             memory.set_nomemory(failing, failing + 1)
             with contextlib.suppress(MemoryError):
                 for reply in replies:
-                    coordinator_path.take(*reply)
+                    native.take(*reply)
             memory.remove_mem_hooks()
-            coordinator_path.hand_over()
-            answers, left = first or coordinator_path.end()
+            native.hand_over()
+            answers, left = first or native.end()
             assert len(answers) + sum(not is_answered for _, is_answered, *_ in left) == 1, failing
             failed.append(not answers)
             if not any(failed[-10:]):
@@ -741,17 +741,17 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._load_routes()
-            coordinator_path, ticket = (
+            native, ticket = (
                 coordinator_fast_path._compiled,
                 SimpleNamespace(deadline=clock.now + 1),
             )
             connections = [cluster.server.peers[node].connection for node in NODES]
-            coordinator_path.begin(clock.now, WALL_MS)
+            native.begin(clock.now, WALL_MS)
             keys = tuple(b"key %d" % i for i in range(99))
-            assert coordinator_path.submit(ticket, (keys,), ClientGet.KIND, False, 2)
+            assert native.submit(ticket, (keys,), ClientGet.KIND, False, 2)
             with contextlib.suppress(MemoryError):
                 memory.set_nomemory(failing, failing + 1)
-                coordinator_path.end()
+                native.end()
             memory.remove_mem_hooks()
             for connection in connections:
                 assert connection is not None

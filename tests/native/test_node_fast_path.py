@@ -15,6 +15,7 @@ from zlib import crc32
 import pytest
 
 from dynamo_ray import native
+from dynamo_ray.admin.status import status
 from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
 from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -196,7 +197,9 @@ def history(seed: int, other: Served, held: Served, length: int) -> Iterator[byt
             )  # fmt: skip
             if rng.random() < 0.5:
                 for _, kind, *fields in FrameReader().feed(other.ask(frame_of(call, message))):
-                    for key, state in zip(some, fields[0], strict=True) if kind == 20 else ():
+                    for key, state in (
+                        zip(some, fields[0], strict=True) if kind == Minted.KIND else ()
+                    ):
                         states.setdefault(key, []).extend([state] if state else [])
         elif what < 0.75 and (known := [key for key in some if states.get(key)]):
             merged = [rng.choice(states[key]) for key in known]
@@ -729,8 +732,8 @@ def test_cluster_works_with_and_without_fast_path(
             await cluster.start_all()
             client = await cluster.connect()
             assert (await client.get("key:299")).value == b"299"
+            report = await status(client.session, cluster.credentials)
+            used = {report.coordinators[0]["fast_path"], *(one.fast_path for one in report.nodes)}
+            assert used == {module() is not None}
 
     run(story())
-
-
-assert Minted.KIND == 20

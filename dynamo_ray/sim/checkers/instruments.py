@@ -159,6 +159,7 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
 
         def _append_watched(self, append: Any, frame: bytes) -> bool:
             host, changes = _current_node(cluster), self._compiled.path.changes
+            assert changes is not None
             host.witness.record_inline_mints(changes)
             record = fast_record(0, changes)
             rows = host.witness.on_submit([record])
@@ -181,8 +182,10 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
             return is_taken
 
         def _on_taken(self, payload: memoryview) -> None:
+            changes = self._compiled.path.changes
             if (mint := decode_mint(payload)) is not None:
-                _current_node(cluster).witness.record_fast_mints(mint, self._compiled.path.changes)
+                assert changes is not None
+                _current_node(cluster).witness.record_fast_mints(mint, changes)
 
         def _take_each(self, chunk: bytes) -> int:
             at = 0

@@ -148,11 +148,13 @@ class TestBlockingClient:
         made.close()
 
     test_no_event_loop = staticmethod(direct.test_operations_need_no_event_loop)
-    test_close_notify = staticmethod(direct.test_connection_that_closed_while_lent_gets_no_request)
+    test_close_notify = staticmethod(
+        direct.test_caller_thread_sends_nothing_on_a_connection_that_has_closed
+    )
     test_signal = staticmethod(direct.test_signal_handler_may_use_the_client_while_the_caller_waits)
-    test_fork = staticmethod(direct.test_forked_child_does_not_use_the_lent_connection)
+    test_fork = staticmethod(direct.test_forked_child_does_not_use_the_connection_of_its_parent)
     test_takeovers = staticmethod(
-        direct.test_callers_get_their_own_replies_while_the_loop_keeps_reclaiming
+        direct.test_callers_get_their_own_replies_while_the_loop_takes_the_connection_back
     )
 
     @pytest.mark.parametrize("cut", [3, -1])
