@@ -20,6 +20,7 @@ import msgpack
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.ray_compat.ray_internals import keep_output_from_drivers
+from dynamo_ray.server.fail_stop import enable_fail_stop, stop_if_invariant_failed
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ class HostedServer:
         self._is_closing = False
         self._close_lock = threading.RLock()  # reentrant, as a signal handler may interrupt `close`
         self._loop = new_event_loop()
+        enable_fail_stop(self._loop)
         self._thread = threading.Thread(target=self._loop.run_forever, name="server", daemon=True)
         self._thread.start()
         self._first_attempt: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -88,7 +90,11 @@ class HostedServer:
 
     def call(self, function: Callable[..., T], *args: Any) -> T:
         async def called() -> T:
-            return function(*args)
+            try:
+                return function(*args)
+            except AssertionError as error:
+                stop_if_invariant_failed(error)
+                raise
 
         return cast(T, self.run(called()))
 
@@ -109,6 +115,7 @@ class HostedServer:
         try:
             self.server.handle(caller, call, kind, fields)
         except Exception as error:
+            stop_if_invariant_failed(error)
             caller.fail(error)
 
     def close(self, timeout_s: float = REQUEST_S) -> None:

@@ -49,6 +49,7 @@ class Deadlines(Generic[T]):
         return due
 
     def _compact(self) -> None:
+        assert len(self._heap) >= len(self._entries)
         if len(self._heap) > 2 * len(self._entries) + _STALE_MIN:
             self._heap = list(self._entries.values())
             heapify(self._heap)

@@ -39,6 +39,7 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.process import runtime
+from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice
@@ -259,6 +260,7 @@ class Member:
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
+            stop_if_invariant_failed(error)
             _log.error("background task %s failed", task.get_coro(), exc_info=error)
 
     def before_flush(self, act: Callable[[], None]) -> None:
@@ -384,7 +386,8 @@ class Member:
                 self.on_tick()
                 self.record_stall(begun)
                 self._gossip.on_tick(now)
-            except Exception:
+            except Exception as error:
+                stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             await asyncio.sleep(until_next_tick(tick_s))
 

@@ -39,6 +39,7 @@ class CombinedReply:
         """
         self._results.append((part, result))
         self._open -= 1
+        assert self._open >= 0
         if self._open:
             return None
         bad = [result for _, result in self._results if not isinstance(result, Merged | Fetched)]

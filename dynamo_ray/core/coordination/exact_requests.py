@@ -151,6 +151,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             self._send_to_next(OwnerRequest(group, group.rows))
 
     def _begin_read(self, group: RowGroup, owners: Sequence[bytes]) -> None:
+        assert len(owners) >= self._quorum
         may_wait = group.deadline - self._now >= MIN_TICKS_TO_WAIT * self._times.tick_s
         group.read = QuorumRead(group.rows, self._quorum, len(owners) if may_wait else self._quorum)
         message = group.results.fetch(group.rows)
@@ -276,6 +277,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         return by_epoch
 
     def _send(self, request: OwnerRequest, epoch: bytes) -> None:
+        assert request.rows and not request.is_awaited
         results, rows = request.group.results, request.rows
         if self._now >= results.retry_until:
             self._give_up(request, NOT_DONE)  # writes that may take effect wait for the deadline

@@ -44,11 +44,13 @@ class ExactResults(RowResults):
         self._values: list[bytes | None] = [None] * count
 
     def end(self, row: int, done: ExactDone, at: int) -> None:
+        assert row in self.left, "each operation has one result"
         self.left.discard(row)
         self._outcomes[row], self._versions[row] = done.outcomes[at], done.versions[at]
         self._values[row], self._left_ms[row] = done.values[at], done.left_ms[at]
 
     def end_read(self, row: int, agreed: AgreedValue) -> None:
+        assert row in self.left
         self.left.discard(row)
         self._versions[row], self._values[row], self._left_ms[row] = agreed
 
@@ -82,6 +84,7 @@ class ExactResults(RowResults):
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
+        assert not self.left
         refused = [row for row, end in enumerate(self._outcomes) if end != Outcome.DONE]
         if self.size(refused) > self._max_bytes:
             for row in refused:

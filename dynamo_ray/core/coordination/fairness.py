@@ -107,6 +107,7 @@ class FairQueue:
 
     def next(self) -> QueuedRequest:
         """Return the queued request to serve next. The caller reports its cost with `on_turn`."""
+        assert self.waiting > 0
         turns = self._turns
         while True:
             queue = turns[0]
@@ -138,6 +139,7 @@ class FairQueue:
 
     def _on_removed(self, count: int) -> None:
         self.waiting -= count
+        assert self.waiting >= 0
         if not self.waiting:  # nothing waits, so no credit or debt needs to be kept
             self._queues.clear()
             self._turns.clear()

@@ -41,6 +41,7 @@ class Get:
         self.missed: list[bytes] = []
 
     def start(self) -> list[OperationEffect]:
+        assert self._r > 0 and not self._pending
         suspected = self._route.suspected
         healthy = [owner for owner in self._route.owners if owner not in suspected]
         effects = [effect for owner in healthy for effect in self._fetch_from(owner)]
@@ -118,6 +119,7 @@ class Get:
         return self._finish(in_time=False)
 
     def _give_up(self, code: Code) -> list[OperationEffect]:
+        assert not self.answered, "a get has one answer"
         self.answered = self.closed = True
         keys = len(self._fetch.keys)
         failures = tuple(Failure(i, code, self._r, len(self._counted)) for i in range(keys))
@@ -159,6 +161,8 @@ class Get:
         return effects
 
     def _finish(self, in_time: bool = True) -> list[OperationEffect]:
+        assert len(self._counted) <= len(self._answers)
+        assert not self.answered, "a get has one answer"
         self.answered = True
         degraded = len(self._counted) < self._r
         self._merged = merge_columns(list(self._answers.values()))
@@ -183,6 +187,7 @@ class Get:
         return Code.UNAVAILABLE if in_time else Code.UNKNOWN, self._r, counted, ""
 
     def _repair(self) -> list[OperationEffect]:
+        assert self.answered and not self._pending
         merged = self._merged
         if not self._repairs or merged is None:
             return []

@@ -326,6 +326,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         return group.weight
 
     def _begin(self, group: G) -> None:
+        assert group not in self._groups
         group.begun_at = self._now
         self._groups[group] = None
         self._count_begun(group.request.client, group.weight)
@@ -355,10 +356,12 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     def _count_answered(self, client: Hashable, weight: int, is_read: bool, took_s: float) -> None:
         self._unanswered -= 1
+        assert self._unanswered >= 0
         self._fairness.on_answer(client)
         self._limit.on_answer(weight, is_read, took_s)
 
     def _on_answered(self, group: G) -> None:
+        assert group.is_waited_for
         group.is_waited_for = False
         took_s = self._now - group.begun_at
         self._count_answered(group.request.client, group.weight, group.reads > 0, took_s)

@@ -105,6 +105,7 @@ class Put:
         return self._minting.has_next_owner
 
     def start(self) -> list[OperationEffect]:
+        assert self._phase is Phase.MINTING and self._w > 0
         alive = self._reachable()
         return self._give_up(alive) if alive < self._w else self._mint_at_next()
 
@@ -239,12 +240,14 @@ class Put:
         return self._mint_at_next() if self._minting.is_stuck else []
 
     def _mint_at_next(self) -> list[OperationEffect]:
+        assert self._phase is Phase.MINTING
         is_again = self._mint.again or self.maybe_applied or self._minting.in_progress != ()
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
         message = replace(self._mint, again=True) if is_again else self._mint
         if minter not in self._route.owners:
+            assert not self._strict, "a strict put is minted at an owner"
             owner = self._owner_without_copy()
             self._stand_ins.use(minter)
             self._hint_for[minter] = owner
@@ -261,6 +264,7 @@ class Put:
         return next((owner for owner in owners if owner not in taken), owners[0])
 
     def _first_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
+        assert not self._acks and not self.answered
         self._silent.discard(node)
         maybe_applied = self.maybe_applied or self._minting.in_progress != ()
         self._phase, self.minter, self._silent = Phase.REPLICATING, node, set()
@@ -324,6 +328,7 @@ class Put:
         return effects
 
     def _send(self, node: bytes) -> list[OperationEffect]:
+        assert self._phase is not Phase.MINTING
         self._pending.add(node)
         return [Send(node, self._results.merge_for(self._hint_for.get(node)))]
 
@@ -347,6 +352,7 @@ class Put:
             possible = self._counted(outstanding | self._acks)
             if outstanding and not self._strict:  # a stand-in may yet be reassigned
                 possible = len(outstanding | self._acks)
+            assert received <= possible
             now = quorum_state(self._w, received, possible)
             if now is QuorumState.MET:
                 effects += self._end(Code.OK, received)
@@ -364,6 +370,8 @@ class Put:
         return len({self._hint_for.get(node, node) for node in nodes})
 
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
+        assert code not in NOT_APPLIED or not (self._acks or self._maybe_applied)
+        assert code != Code.OK or received >= self._w or not self._results.live
         if close or code in NOT_APPLIED:
             self._phase = Phase.CLOSED
         if self.answered:

@@ -39,6 +39,7 @@ class QuorumRead:
             self._compare()
 
     def _compare(self) -> None:
+        assert self.has_majority and not self.is_over
         by_row = zip(*[reply.read_replies for reply in self.replies], strict=True)
         ages_by_row = zip(*[reply.ages_ms for reply in self.replies], strict=True)
         self.agreed, is_hopeless = {}, False

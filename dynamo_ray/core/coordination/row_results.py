@@ -32,6 +32,7 @@ class RowResults(ABC):
                     self.fail(row, Failure(row, Code.VALUE_SIZE, most, len(values[row])))
 
     def fail(self, row: int, why: Failure) -> None:
+        assert row in self.left, "each key has one result"
         self.left.discard(row)
         self._failures.append(why._replace(index=row))
 

@@ -123,6 +123,7 @@ class Speculation:
             self.slow -= {node}
 
     def on_speculated(self) -> None:
+        assert self.has_budget
         self.speculated += 1
         self._tokens -= 1.0
 

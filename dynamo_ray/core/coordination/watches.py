@@ -78,6 +78,7 @@ class CoordinatorWatches:
         return [*self._clients.take_replies(now)]
 
     def _begin(self, watch: Watch) -> None:
+        assert watch not in self._owners
         owners = self.ring.owners(partition_of(watch[0], self.ring.partitions))
         self._owners[watch] = healthy = [one for one in owners if one not in self._suspected]
         for node in healthy:

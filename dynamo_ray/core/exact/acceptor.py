@@ -127,6 +127,7 @@ class Acceptor:
         return self._drop(partition) if partition in self.spare else []
 
     def _drop(self, partition: int) -> list[Row]:
+        assert partition not in self.voting, "registers that count as votes are never dropped"
         keys = [key for key in self.registers.maps[partition] if key != META_KEY]
         revoked = self.store(partition, self.meta(partition)._replace(voting_as=b""))
         return [*((partition, key, None) for key in keys), revoked]
@@ -378,6 +379,7 @@ class Acceptor:
         rows: list[Row],
         now_ms: int,
     ) -> KeyVote:
+        assert place[0] in self.voting and place[0] not in self.closed
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:
@@ -386,12 +388,14 @@ class Acceptor:
             is_free = ballot > promised or (ballot == promised and content is not None)
             if not is_free or not has_acceptor_ids(ballot, meta.acceptor_ids):
                 return KeyVote(False, promised=promised)
+            assert ballot >= promised, "a promise never goes back"
             promised = ballot
             if content is not None:
                 accepted, held = ballot, content
                 rows.append((*place, encode_register(following or ballot, accepted, held)))
             else:
                 self._promise(place, meta, ballot, encode_register(ballot, accepted, held), rows)
+        assert content is None or not ballot or accepted <= promised
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
         if self.ttl_started_at and self.is_estimated(place):
             age_ms = ~age_ms
@@ -415,6 +419,7 @@ class Acceptor:
                 meta.acceptor_ids, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
             )
             rows.append(self.store(place[0], meta._replace(reserved=reserved)))
+        assert ballot <= self._metadata[place[0]].reserved, "a restart must keep the promise"
         if not self.registers.promise(place, register):
             rows.append((*place, register))
 

@@ -235,6 +235,7 @@ class VoteRecovery:
         return keys, registers, True
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Effect]:
+        assert partition not in self._acceptor.voting
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         meta, copy = acceptor.meta(partition), owned[0] % self._ring.copies
@@ -259,6 +260,7 @@ class VoteRecovery:
                 yield from self._request(partition, recovery, node)
 
     def _request(self, partition: int, recovery: Recovery, node: bytes) -> list[Effect]:
+        assert node != self._me and node not in recovery.open_requests
         after, accepts_loss = recovery.after.get(node, b""), self._may_lose(partition)
         recovery.open_requests[node] = request = RecoverRegisters(
             partition, recovery.acceptor_ids, after, accepts_loss
@@ -267,6 +269,7 @@ class VoteRecovery:
 
     def _recover_with_loss(self, partition: int, recovery: Recovery) -> PersistVotes:
         """Rebuild lost votes from the registers that survive, accepting that writes may be lost."""
+        assert self._may_lose(partition)
         # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != META_KEY]
@@ -287,6 +290,7 @@ class VoteRecovery:
         return self._begin_voting(partition, recovery)
 
     def _begin_voting(self, partition: int, recovery: Recovery) -> PersistVotes:
+        assert self._may_lose(partition) or len(recovery.copied) >= self.needed
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and recovery.meta is not None
         acceptor_id = acceptor_id_of(recovery.acceptor_ids, owned[0] % self._ring.copies)

@@ -81,6 +81,7 @@ class Compaction:
         return [] if self._open_requests else self._forget() + self._end()
 
     def on_repaired(self, key: bytes, is_done: bool) -> list[Effect]:
+        assert self.step is Step.REPAIRING and self._repairing > 0
         self._repairing -= 1
         if not is_done:
             self._has_failed = True
@@ -96,10 +97,12 @@ class Compaction:
         )
 
     def _ask(self, node: bytes, request: ListBallots | SetCutoff) -> Effect:
+        assert node not in self._open_requests
         self._open_requests[node] = request
         return Send(node, request)
 
     def _on_page(self, node: bytes, page: PeerResult) -> list[Effect]:
+        assert self.step is Step.LISTING
         if isinstance(page, Ballots):
             self._listed[node].update(zip(page.keys, page.ballots, strict=True))
             self._watermark = self._watermark.merged(decode_watermark(page.watermark))
@@ -131,6 +134,7 @@ class Compaction:
         return self._remover.repair(self._partition, self._acceptor_ids, self._cutoff, nodes, keys)
 
     def _set_cutoff(self) -> list[Effect]:
+        assert self._has_majority() and not self._disputed and not self._repairing
         self.step = Step.SETTING
         has_all = len(self._listed) == self._copies
         watermark = self._watermark.to_bytes()
@@ -138,6 +142,7 @@ class Compaction:
         return [self._ask(node, request) for node in self._listed]
 
     def _forget(self) -> list[Effect]:
+        assert self.step is Step.SETTING and not self._open_requests, "all have the cutoff"
         partition, lists = self._partition, self._listed.values()
         rows = []
         for key, ballot in self._listed[self._me].items():

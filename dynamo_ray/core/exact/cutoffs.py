@@ -76,6 +76,7 @@ class Compactor:
         return [node for node in owners if node == self._me or node not in unreachable]
 
     def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        assert partition not in self._running
         acceptor, ring, nodes = self._acceptor, self._ring, self._nodes(partition, unreachable)
         stored = acceptor.registers.maps[partition]
         ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
@@ -147,6 +148,7 @@ class Compactor:
         return Ballots(keys, ballots, watermark, True)
 
     def _set_cutoff(self, request: SetCutoff) -> list[Row]:
+        assert self.is_enabled, "an earlier release would ignore the cutoff"
         meta = self._acceptor.meta(request.partition)
         # The floor must cover keys that other owners have removed and this one never had.
         watermark = meta.watermark.merged(decode_watermark(request.watermark))

@@ -122,6 +122,7 @@ class GarbageCollector:
         for kind in Garbage if self._queues else ():
             self._credit[kind] += extra
             in_flight = self._remover.in_flight[kind]
+            assert 0 <= in_flight <= MAX_IN_FLIGHT
             # Unless clients' operations call for more, wait for the last batch to finish. Otherwise
             # a backlog would fill the queues of busy owners, and clients would time out behind it.
             if in_flight and self._credit[kind] < REMOVALS_PER_STEP:

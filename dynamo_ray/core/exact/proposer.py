@@ -264,6 +264,7 @@ class Proposer:
             self._begin_round(current, out)
 
     def _begin_round(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert 0 < len(current.waiting) <= MAX_BATCH
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
         acceptor_ids = acceptor.meta(place[0]).acceptor_ids
@@ -279,6 +280,7 @@ class Proposer:
             self._prepare(current, acceptor_ids)
 
     def _resume(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert current.step is PaxosPhase.PAUSED
         place, queue = current.place, self._queues.get(current.place)
         self._expire(current.waiting, out)
         while queue and len(current.waiting) < MAX_BATCH:
@@ -293,6 +295,7 @@ class Proposer:
     def _on_vote(
         self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
+        assert len(current.votes) < self.quorum, "a phase ends at its quorum"
         if vote is None:
             current.lost |= {node}
         elif not vote.done:
@@ -327,6 +330,7 @@ class Proposer:
             self._on_refused(current, out)
 
     def _on_quorum(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert 2 * len(current.votes) > self._ring.copies, "any two quorums overlap"
         if current.step is PaxosPhase.ACCEPTING:
             self._on_accepted(current, out)
             return
@@ -342,6 +346,7 @@ class Proposer:
             self._number = max(self._number, *[ballot_counter(vote.promised) for vote in votes])
             self._prepare(current, current.acceptor_ids)
         else:
+            assert current.step is PaxosPhase.PREPARING
             current.content = after
             self._accept(current, current.acceptor_ids, current.ballot)
 
@@ -352,13 +357,16 @@ class Proposer:
         self._outbox.append(current)
 
     def _accept(self, current: PaxosRound, acceptor_ids: bytes, ballot: bytes) -> None:
+        assert has_acceptor_ids(ballot, acceptor_ids)
         current.begin_step(PaxosPhase.ACCEPTING, acceptor_ids, ballot, self.now_ms)
         current.following = self.next_ballot(acceptor_ids)
+        assert ballot < current.following, "acceptors must end with accepted <= promised"
         for one in current.applied:
             one.is_proposed = True
         self._outbox.append(current)
 
     def _on_accepted(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert current.ballot != NO_BALLOT
         self._prepared[current.place] = current.following, current.ballot
         if len(self._prepared) > MAX_PREPARED:
             self._prepared.popitem(last=False)
@@ -380,6 +388,7 @@ class Proposer:
             self._begin_next(current.place, out)
 
     def _pause(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert current.place not in self._backoffs
         current.tries += 1
         max_pause_ms = min(MAX_BACKOFF_MS, BACKOFF_MS << current.tries)
         # Deterministic jitter: different on each node, reproducible in the simulator.
@@ -389,6 +398,7 @@ class Proposer:
         out.append(Wake(pause_ms))
 
     def _end(self, current: PaxosRound, out: list[Effect]) -> None:
+        assert self._rounds[current.place] is current and len(current.votes) >= self.quorum
         del self._rounds[current.place]
         for one, answer, left_ms in current.results:
             one.end(answer, left_ms, current.content.forgotten)
@@ -405,6 +415,7 @@ class Proposer:
             had_ms = age_ms if content.since == before.since else 0
             left_ms = max(1, content.ttl_ms - had_ms) if content.ttl_ms else 0
             current.results.append((one, answer, left_ms))
+        assert content.version >= before.version, "version numbers never go back"
         current.content = pruned(content) if current.applied else content
         return current.content
 

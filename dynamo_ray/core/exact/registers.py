@@ -101,6 +101,7 @@ class Registers:
         reply = Reply(to, message)
         if not after:
             return [reply]
+        assert self._queue and after <= self._position, "the awaited record is in the queue"
         self._waiting.append((after, reply))
         return []
 
@@ -115,6 +116,7 @@ class Registers:
         return []
 
     def on_synced(self, position: int) -> list[Reply]:
+        assert position <= self._position
         self._is_torn = False
         while self._queue and self._queue[0][0] <= position:
             at, changed = self._queue.popleft()
@@ -123,6 +125,7 @@ class Registers:
                     del self.pending[place]
         due = [reply for after, reply in self._waiting if after <= position]
         self._waiting = deque(one for one in self._waiting if one[0] > position)
+        assert self._queue or not (self.pending or self._waiting), "nothing waits in vain"
         return due
 
     def on_failed(self, cut_back: bool) -> tuple[list[Reply], list[int]]:

@@ -232,12 +232,14 @@ class Remover:
 
     def _split(self, batch: Batch) -> list[Effect]:
         """Repeat a step in two halves, because an owner's values did not fit in its reply."""
+        assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]
         return [effect for half in halves for effect in self._prepare(batch, half)]
 
     def _decide(self, batch: Batch) -> list[Effect]:
         """Take the next step, unless an outstanding reply may still let more keys succeed."""
+        assert not batch.is_decided
         is_repair = batch.kind is Garbage.DISPUTED
         needed = len(batch.nodes) if is_repair else batch.kind.owners_needed(self._ring.copies)
         granted = batch.granted(self._me, needed)
@@ -284,6 +286,7 @@ class Remover:
         return self._send(batch.kind, PaxosPhase.PREPARING, batch.nodes, items)
 
     def _on_prepared(self, batch: Batch, rows: list[int]) -> list[Effect]:
+        assert not rows or 2 * len(batch.replies) > self._ring.copies
         votes = list(zip(*[reply.rows() for reply in batch.replies.values()], strict=True))
         items: list[Item] = []
         for row in rows:
@@ -298,6 +301,7 @@ class Remover:
     def _forget(self, batch: Batch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
         if not rows:
             return []
+        assert len(batch.replies) >= self._ring.copies, "every owner has the tombstones"
         keys, partitions = [place[1] for place, _ in rows], [place[0] for place, _ in rows]
         message = Forget(keys, partitions, [ballot for _, ballot in rows])
         return [Send(node, message) for node in batch.nodes]
@@ -309,6 +313,7 @@ class Remover:
             return
         self._running.difference_update(places)
         self.in_flight[batch.kind] -= len(places)
+        assert self.in_flight[batch.kind] >= 0
         self._acceptor.registers.changed.update(dict.fromkeys(places))
         for partition in {partition for partition, _ in places}:
             id_ = partition, batch.kind

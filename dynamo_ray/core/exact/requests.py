@@ -32,11 +32,13 @@ class PendingRequest:
         self._values[row], self._left_ms[row] = answer.value, left_ms
         self._clock = max(self._clock, clock)
         self._left -= 1
+        assert self._left >= 0, "each operation has one result"
 
     def on_failure(self, row: int, failure: tuple[Code, int, int, str], clock: int = 0) -> None:
         self._failures.append(Failure(row, *failure))
         self._clock = max(self._clock, clock)
         self._left -= 1
+        assert self._left >= 0, "each operation has one result"
 
     def take_reply(self) -> ExactDone | None:
         """Return the reply for the coordinator, or None if it is incomplete or already taken."""

@@ -57,6 +57,7 @@ class VoteTransfer:
                 size += len(key) + len(register or b"")
         is_first, self._is_first = self._is_first, False
         is_last = is_closed and not self._left
+        assert not is_last or self._partition in self._acceptor.closed, "voting has stopped"
         # A full disk keeps this node from logging its right to vote, but its votes are complete.
         meta = self._acceptor.effective_meta(self._partition).to_bytes() if is_last else b""
         return TransferRegisters(self._partition, token, is_first, keys, registers, meta)

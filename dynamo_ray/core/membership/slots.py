@@ -52,6 +52,7 @@ class Placement:
         ):
             return replace(self, view=merged)
         ring = _ring_of(self.founded, members, merged)
+        assert len(ring.slots) == len(self.ring.slots)
         return replace(self, view=merged, ring=self.ring if ring == self.ring else ring)
 
     def owned(self, node: NodeId) -> frozenset[int]:
@@ -98,6 +99,7 @@ class Placement:
             if node != last and not self._is_unknown(last):
                 line = self.view.generation(slot) // GENERATION_JUMP + 1
                 found[slot] = Slot(line * GENERATION_JUMP, node)
+                assert found[slot].generation > self.view.generation(slot), "generations grow"
             elif published is not None and published.is_inherited:
                 found[slot] = published
         return found

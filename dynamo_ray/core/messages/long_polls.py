@@ -153,6 +153,7 @@ class Subscribers:
                 del one.watches[watch]
                 one.notices[watch] = self._ready[one] = None
             self.count -= len(subscribers)
+            assert self.count >= 0
             self._end(watch)
 
     def on_tick(self, now: float) -> None:
@@ -219,11 +220,13 @@ class Subscribers:
             del one.watches[watch], self._by_watch[watch][one]
             self._bytes -= _size(watch)
             self.count -= 1
+            assert self.count >= 0
             if not self._by_watch[watch]:
                 del self._by_watch[watch]
                 self._end(watch)
 
     def _answer(self, one: _Subscriber, now: float) -> None:
+        assert one.held is not None, "each poll has one reply"
         page = _take_page(one.notices)
         self._bytes -= sum(map(_size, page))
         pause_ms = 0 if one.may_hold or one.notices else UNHELD_PAUSE_MS
@@ -235,6 +238,7 @@ class Subscribers:
         del self._by_id[one.id]
         self._deadlines.discard(one)
         self._bytes -= ENTRY_BYTES
+        assert self._bytes >= 0
         if one.held is not None:
             self._replies.append(Reply(one.held, LOST))
             one.held = None

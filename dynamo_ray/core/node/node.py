@@ -334,6 +334,7 @@ class Node:
 
         `record` is what was appended. Return the batch's encoded replies, which may now be sent.
         """
+        assert not self._answers_after_fsync and record.position > self._appended
         self._is_quiet = False
         assert done.changes is not None
         self.replica.on_logged(done.changes, record.position)
@@ -341,6 +342,7 @@ class Node:
         return done.reads + done.writes
 
     def on_appended(self, position: int) -> list[NodeEffect]:
+        assert position < self.replica.queue.next
         self._appended = max(self._appended, position)
         if self._answers_at_once:
             self._unlogged.on_appended(position)
@@ -471,6 +473,7 @@ class Node:
                 if self._is_due(effect):
                     self._answer(effect.to, effect.message, out)
                 else:
+                    assert effect.after < self.replica.queue.next, "the awaited record exists"
                     self._waiting.append(effect)
                     if self._needs_sync(effect):
                         out += self._fsync_for([effect])

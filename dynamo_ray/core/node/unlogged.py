@@ -44,12 +44,14 @@ class LogBacklog:
         return NEVER if self._failed_keys else self._retry_position
 
     def on_persist(self, record: Persist) -> None:
+        assert not self._pending or self._pending[-1].position < record.position
         self._pending.append(record)
         self._bytes += _size_of(record)
 
     def on_appended(self, position: int) -> None:
         while self._pending and self._pending[0].position <= position:
             self._bytes -= _size_of(self._pending.popleft())
+        assert self._bytes >= 0
 
     def on_append_failed(self) -> None:
         for record in self._pending:

@@ -139,6 +139,7 @@ def _has_value(state: bytes) -> bool:
 
 
 def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Effect:
+    assert 0 < len(rows) < count
     if not isinstance(effect, Reply) or not isinstance(effect.message, Minted):
         return effect
     minted = effect.message

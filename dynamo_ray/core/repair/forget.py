@@ -73,6 +73,7 @@ def _holds(replica: Replica, key: bytes, partition: int, expected: bytes) -> boo
 def _remove(
     replica: Replica, key: bytes, partition: int, writers: bytes | None, changes: Changes
 ) -> None:
+    assert partition in replica.owned and partition not in replica.doubted
     if writers is None:
         replica.delete(partition, key, b"", changes)
         return

@@ -38,6 +38,7 @@ class RateLimiter:
     """
 
     def __init__(self, bytes_per_s: int, share: float, burst_ms: int = 1000) -> None:
+        assert 0 < share <= 1
         self._bytes_per_s = bytes_per_s
         self._share = share
         self._burst_ms = burst_ms
@@ -55,6 +56,7 @@ class RateLimiter:
             self._share = share
 
     def spend(self, size: int, took_ms: int = 0) -> None:
+        assert size >= 0
         self._bytes -= size
         if took_ms:
             took = min(took_ms, MAX_PAUSE_S * 1000)

@@ -201,6 +201,7 @@ class Reaper:
         self._candidate_keys.difference_update(batch.keys)
 
     def _confirm_next(self, now_ms: int) -> list[Effect]:
+        assert self._request is None and not self._reaping
         due = [i for i, one in enumerate(self._candidates) if (one.due_ms or 0) <= now_ms]
         if not due:
             return []
@@ -218,6 +219,7 @@ class Reaper:
         return ReapBatch(self._confirming.partition, keys, digests, None, True)
 
     def _reap(self, batch: ReapBatch) -> list[Effect]:
+        assert self._confirming.is_confirmed and not self._awaited, "all have confirmed twice"
         of = self._replica.maps[batch.partition]
         unchanged = ReapBatch(batch.partition, [], [])
         writers: list[bytes | None] = []

@@ -69,6 +69,7 @@ class _Progress:
         self._restart()
 
     def begin(self, node: bytes) -> None:
+        assert not self.node, "a partition is copied from one owner at a time"
         self.node = node
         self.tried.add(node)
         self._restart()
@@ -161,6 +162,7 @@ class Rebuild:
         self._recording = frozenset()
 
     def _on_fsynced(self, is_merged: bool) -> list[RebuildEffect]:
+        assert self._recording
         if is_merged:
             return [RecordComplete(self._recording)]
         self._recording = frozenset()
@@ -174,6 +176,7 @@ class Rebuild:
     def _continue(self, partition: int, current: _Progress) -> list[RebuildEffect]:
         current.node = b""
         self._in_flight -= 1
+        assert self._in_flight >= 0
         return self._begin(partition) + self._start_more()
 
     def _start_more(self) -> list[RebuildEffect]:

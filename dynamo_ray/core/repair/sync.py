@@ -164,15 +164,18 @@ class AntiEntropy:
         return None if task is None else Comparison(task, self._now_ms)
 
     def _finish(self, current: Comparison, is_done: bool) -> None:
+        assert current is self._current
         self._schedule.on_end(current.task, current.began_ms, is_done)
         self._comparisons += 1
         self._current = None
 
     def _send(self, node: bytes, message: NodeRequest) -> list[Effect]:
+        assert self._request is None, "one request is open at a time"
         self._request, self._sent_ms = message, self._now_ms
         return [Send(node, message)]
 
     def _fetch(self, current: Comparison) -> Fetch:
+        assert not self._push_only
         keys: list[bytes] = []
         size = 0
         for key, length in current.pull[:PAGE_KEYS]:

@@ -118,6 +118,7 @@ class SlotTransfer:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
 
     def close(self, now_ms: int) -> list[Effect]:
+        assert self.step is Step.READY
         self.step = Step.CLOSING
         self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
@@ -171,6 +172,7 @@ class SlotTransfer:
         return self.advance(now_ms)
 
     def _send(self, message: Offer | TransferRegisters | CommitTransfer) -> list[Effect]:
+        assert self._message is None, "one request is open at a time"
         self._message = message
         return [Send(self.request.target, message)]
 
@@ -182,6 +184,8 @@ class SlotTransfer:
         return self._send(self.commit())
 
     def commit(self) -> CommitTransfer:
+        assert self.votes is None or self.votes.is_complete
+        assert self.is_closed, "a later write would not reach the target"
         return CommitTransfer(self.partition, self.slot, self.request.generation + 1, self._token)
 
     def _begin(self, step: Step) -> None:
@@ -209,6 +213,7 @@ class SlotTransfer:
         if not is_done:
             self.step = Step.FAILED
         elif self.step is Step.FINISHING:
+            assert self._replica.queue.is_persisted(self._closed_at or 0)
             self.step = Step.COMMITTING
         else:
             shrinks = self._last_sent is None or self._last_sent >= 2 * sent
@@ -448,6 +453,9 @@ class TransferSource:
                 partition, size, votes = slot // self._copies, self._page_bytes, None
                 if self._acceptor is not None:
                     votes = VoteTransfer(self._acceptor, partition, size)
+                assert (
+                    partition not in self._replica.doubted and request.target != self._replica.node
+                )
                 transfer = SlotTransfer(
                     self._replica, self._limiter, size, slot, partition, request, votes
                 )
@@ -508,6 +516,7 @@ class TransferSource:
         if self._publishing or not slots:
             return []
         for transfer in committed:
+            assert transfer.step is Step.COMMITTED and transfer.partition in self.closed
             transfer.step = Step.PUBLISHING
         self._publishing = slots
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]

@@ -127,6 +127,7 @@ class TransferTarget:
         refused = self._refused(message)
         if refused is not None:
             return [Reply(to, refused)]
+        assert message.partition not in self._replica.owned
         self._granted[message.partition] = message.slot, message.generation
         self._committed[message.partition] = message.token
         return [Grant(to, message.partition, message.slot, message.generation)]
@@ -205,6 +206,8 @@ class TransferTarget:
                 yield partition, key
 
     def _remove_copy(self, partition: int, key: bytes, changes: Changes) -> None:
+        assert partition not in self._replica.unconfirmed, "this may be the only copy"
+        assert partition not in self._replica.owned and partition not in self._granted
         replica = self._replica
         state = replica.maps[partition].get(key)
         if state is None or replica.hints.of(key):

@@ -30,6 +30,7 @@ class DotAllocator:
 
     def begin(self, incarnation: bytes) -> None:
         """Start minting under `incarnation`, an id that must be new and already fsynced."""
+        assert self._node + incarnation != self.prefix, "the same dots would be minted again"
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0
         self.ended.clear()
@@ -39,6 +40,7 @@ class DotAllocator:
         self.prefix, self.begun = b"", False
 
     def next_dot(self, key: bytes, held: bytes | None) -> Dot:
+        assert self.begun, "the incarnation is on disk"
         last = own_dot(held, self.prefix) if held is not None else None
         if last is not None and key not in self.ended:
             return Dot(last.writer, last.counter + 1)
@@ -64,6 +66,7 @@ class DotAllocator:
             self.ended.add(key)
 
     def on_minted(self, key: bytes, dot: Dot, after: bytes, with_context: bool) -> None:
+        assert dot.counter > 0 and dot.writer.startswith(self.prefix)
         # The put's context may contain a later life of this node, which must not be resumed.
         newest = own_dot(after, self.prefix) if with_context else dot
         if newest is not None and newest.writer != dot.writer:

@@ -93,6 +93,7 @@ class Hints:
             self.of_key[key] = b"".join(left)
         elif self.of_key.pop(key, None) is not None:
             self._bytes -= self._sizes.pop(key, 0)
+            assert self._bytes >= 0
 
     def restore(self, key: bytes, partition: int, owners: bytes, size: int) -> None:
         before = owners_in(owners)
@@ -134,6 +135,7 @@ class Hints:
         return Merge(keys, partitions, states, durable=True) if keys else None
 
     def sent(self, owner: bytes, states: dict[bytes, bytes]) -> None:
+        assert owner not in self._in_flight, "a reply must confirm the states that were sent"
         self._in_flight[owner] = states
 
     def settled(self, owner: bytes) -> dict[bytes, bytes]:

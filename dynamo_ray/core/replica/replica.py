@@ -236,6 +236,7 @@ class Replica:
 
         `owners` has the node ids in the key's hints, so that a rollback can restore the hints.
         """
+        assert not self.hints.of(key), "a copy stays until its hints are delivered"
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
         self.puts.remember(replaced(state, None))
@@ -437,6 +438,7 @@ class Replica:
         self.key_index.on_changed(partitions, keys)
 
     def _deliver(self, owner: bytes) -> list[Effect]:
+        assert owner != self.node
         hinted_merge = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)
         if hinted_merge is None or self.queue.pending_at(hinted_merge.keys):
             return []

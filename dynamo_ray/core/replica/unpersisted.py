@@ -142,6 +142,7 @@ class WriteQueue:
 
         `growth` is the number of bytes that they added to the node's data.
         """
+        assert position > self._assigned, "log positions grow"
         self._assigned = self.last = position
         self.held += growth
 
@@ -162,6 +163,7 @@ class WriteQueue:
         return not self._queue or self._queue[0][0] > position
 
     def on_persisted(self, position: int) -> None:
+        assert position <= self._assigned
         while self._queue and self._queue[0][0] <= position:
             self._queue.popleft()
 

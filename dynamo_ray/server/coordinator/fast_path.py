@@ -44,6 +44,7 @@ from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.client_metrics import OPERATIONS
+from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.member import wall_ms
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.tick_alignment import until_next_tick
@@ -215,7 +216,8 @@ class CoordinatorFastPath:
             for one in some:
                 try:
                     act(now, *one)
-                except Exception:  # the remaining callers must still get their replies
+                except Exception as error:  # the remaining callers must still get their replies
+                    stop_if_invariant_failed(error)
                     _log.exception("unexpected error while finishing a fast-path request")
         self._restart_backlog_if_idle()
 

@@ -366,6 +366,9 @@ class Process(asyncio.AbstractEventLoop):
         sock.attach(protocol)
         return sock, protocol
 
+    def get_exception_handler(self) -> None:
+        return None
+
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self.is_dead:
             what = f"{context.get('message')}: {context.get('exception')!r}"

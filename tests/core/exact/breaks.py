@@ -21,6 +21,7 @@ from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.removal import Garbage, Remover
 from dynamo_ray.core.messages.effects import Reply
+from tests.support.assertions import disable_core_assertions
 
 BREAKS: dict[str, Callable[[Any], None]] = {}
 
@@ -29,7 +30,11 @@ def breaks(rule: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]
     """Return a decorator that registers a function in BREAKS as the way to disable `rule`."""
 
     def enter(how: Callable[[Any], None]) -> Callable[[Any], None]:
-        BREAKS[rule] = how
+        def apply(patch: Any) -> None:
+            disable_core_assertions(patch)
+            how(patch)
+
+        BREAKS[rule] = apply
         return how
 
     return enter

@@ -57,7 +57,7 @@ class Node:
 
     def __init__(self, number: int) -> None:
         self.number, self.me, self.placement = number, NODES[number], FOUNDED
-        self.dots = self.questions = 0
+        self.starts = self.questions = 0
         self.disk: dict[bytes, bytes] = {}
         self.out: list[Event] = []
         self.start(is_new=True)
@@ -65,14 +65,14 @@ class Node:
             self.sync()
 
     def start(self, is_new: bool = False) -> None:
-        self.dots += 1
+        self.starts += 1
         self.log: list[PersistVotes] = []
         self.calls: dict[int, tuple[bytes, Any]] = {}
         self.gift: VoteTransfer | None = None
         settings = self.placement.config.settings
         self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
-        self.owner.on_incarnation(b"life %d.%d" % (self.number, self.dots))
+        self.owner.on_incarnation(b"life %d.%d" % (self.number, self.starts))
 
     def do(self, effects: list[Any]) -> None:
         for effect in effects:

@@ -36,7 +36,7 @@ from dynamo_ray.core.exact.metadata import (
 )
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
-from dynamo_ray.core.membership.membership import ACCEPTOR_ID, Slot, View
+from dynamo_ray.core.membership.membership import GENERATION_JUMP, Slot, View
 from dynamo_ray.core.messages.effects import Reply, Send
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, TransferRegisters, Vote, Voted
 from tests.core.exact.world import founded
@@ -122,7 +122,7 @@ def meta(
         (meta(2), 2, True),
         (meta(2), 3, True),  # this node advanced the generation itself
         (meta(2), 4, False),  # another node had the slot in between
-        (meta(2), ACCEPTOR_ID, False),  # the slot was inherited
+        (meta(2), GENERATION_JUMP, False),  # the slot was inherited
         (meta(3, COMMITTED), 3, True),
         (meta(3, COMMITTED), 2, False),  # the slot has not arrived yet
         (meta(3, COMMITTED), 4, False),  # the move failed, and the giver kept voting

@@ -532,9 +532,9 @@ class World:
     def disk_delay(self, node: Node) -> float:
         return self.disk_ms * self.rng.uniform(0.5, 2)
 
-    def note(self, acceptor_id: str) -> None:
+    def note(self, line: str) -> None:
         if self.story is not None:
-            self.story.append(f"{self.now:7.1f}  {acceptor_id}")
+            self.story.append(f"{self.now:7.1f}  {line}")
 
     def format_slots(self, slots: dict[int, Slot]) -> str:
         return ", ".join(
@@ -881,15 +881,15 @@ class World:
 FAULTS = [name[6:] for name in vars(World) if name.startswith("fault_")]
 PROFILES = [  # a few fault types per run find more bugs than all at once
     "transfer",
-    "handover cut",
-    "handover kill power",
-    "handover replace cut",
-    "handover damage disk",
+    "transfer cut",
+    "transfer kill power",
+    "transfer replace cut",
+    "transfer damage disk",
     "replace cut",
     "replace replace power cut",
     "disk cut",
     "damage kill",
-    "replace handover kill",
+    "replace transfer kill",
     "power all_power",
     "append power",
     "kill pause",
