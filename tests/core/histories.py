@@ -54,7 +54,7 @@ def incarnation(number: int) -> bytes:
 
 
 def writer(letter: str, key_epoch: int = 1, run: int = 1) -> bytes:
-    """Return the writer id of node `letter` in incarnation `run` and the given life."""
+    """Return the writer id of node `letter` in incarnation `run` and the given key epoch."""
     return writer_id(node_id(letter), incarnation(run), key_epoch)
 
 
@@ -64,7 +64,7 @@ def dot_bytes(one: Dot) -> bytes:
 
 
 def dot(letter: str, counter: int, key_epoch: int = 1, run: int = 1) -> Dot:
-    """Return the dot `letter#run.life:counter`."""
+    """Return the dot `letter#run.key_epoch:counter`."""
     return Dot(writer(letter, key_epoch, run), counter)
 
 

@@ -63,7 +63,7 @@ def test_table_says_how_each_setting_can_change(name):
         ("w", 2, "yes"),
     ],
 )
-def test_bounds(name, value, expected):
+def test_settings_change_only_within_their_bounds(name, value, expected):
     assert verdict(name, value) == expected
 
 
@@ -72,7 +72,7 @@ def test_lower_r_is_harmless_while_the_quorums_overlap():
 
 
 @pytest.mark.parametrize("frame_mib", [16, 24])
-def test_siblings_rise_only_as_far_as_a_given_frame_allows(frame_mib):
+def test_sibling_limit_rises_only_as_far_as_the_frame_size_allows(frame_mib):
     new = with_values(OLD, {"limits": {"value_bytes": 4 * MIB, "frame_bytes": frame_mib * MIB}})
     assert new.limits.sibling_bytes == frame_mib * MIB // 2
 
@@ -87,7 +87,7 @@ def test_dependent_settings_rise_unless_they_are_given():
 
 @pytest.mark.parametrize("timeout_s", [2, 19, 20, 600])
 @pytest.mark.parametrize("linger_s", [2, 7.3, 30])
-def test_no_message_outlives_the_wait_of_any_node(timeout_s, linger_s):
+def test_timeouts_change_in_steps_that_keep_tombstone_removal_safe(timeout_s, linger_s):
     wanted = changed(OLD, {"times": {"timeout_s": timeout_s, "linger_s": linger_s}})
     interrupted = [OLD, steps([OLD], wanted)[0]]
     for first in ([OLD], interrupted):

@@ -341,5 +341,5 @@ class Stage:
         payload = "deleted" if one.kind == Kind.TOMBSTONE else one.payload.decode()
         (name,) = self._names(one.dot.writer[:8])
         run = int.from_bytes(one.dot.writer[8:14], "big")
-        life = int.from_bytes(one.dot.writer[-8:], "big")
-        return f"{name}#{run}.{life}:{one.dot.counter} {payload}"
+        key_epoch = int.from_bytes(one.dot.writer[-8:], "big")
+        return f"{name}#{run}.{key_epoch}:{one.dot.counter} {payload}"

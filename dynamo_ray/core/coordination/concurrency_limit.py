@@ -72,9 +72,8 @@ class ConcurrencyLimit:
         if in_progress < self.size / 2:
             return  # the limit was far from reached, so this sample says nothing about it
         self._throughput += (in_progress / took_s - self._throughput) / EWMA_SAMPLES
-        step = (
-            weight * TARGET_QUEUED // (2 * self.size)
-        )  # adds up to TARGET_QUEUED / 2 per round trip
+        # The steps add up to TARGET_QUEUED / 2 per round trip.
+        step = weight * TARGET_QUEUED // (2 * self.size)
         if in_progress * (1 - quickest_s / took_s) < TARGET_QUEUED:
             self.size = min(MAX_LIMIT, self.size + step)
         else:

@@ -20,7 +20,7 @@ from dynamo_ray.core.coordination.fairness import (
 )
 from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, InlineTotals
 from dynamo_ray.core.coordination.get import Get
-from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
+from dynamo_ray.core.coordination.operation import NodeCall, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import (
     BaseCoordinator,
     CoordinatorEffect,
@@ -50,7 +50,7 @@ OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed;
 REPAIRER = "delayed repair"
 
 
-class Coordinator(BaseCoordinator[Operation, Call]):
+class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
@@ -298,7 +298,7 @@ class Coordinator(BaseCoordinator[Operation, Call]):
             self.speculation.on_end(call)
         super()._close(operation)
 
-    def _send(self, operation: Operation, sent: Call, is_awaited: bool = True) -> None:
+    def _send(self, operation: Operation, sent: NodeCall, is_awaited: bool = True) -> None:
         operation.on_sent(sent)
         is_get, message = isinstance(operation.state_machine, Get), sent.part.message
         is_merge = isinstance(message, Merge)
@@ -316,7 +316,7 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
 
-    def _handle(self, operation: Operation, call: int, sent: Call, result: CallResult) -> None:
+    def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:
         if isinstance(result, Failed):
             self.speculation.on_end(call)
         else:
@@ -329,7 +329,7 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         else:
             self._on_answer(operation, sent, result)
 
-    def _resume(self, operation: Operation, sent: Call) -> None:
+    def _resume(self, operation: Operation, sent: NodeCall) -> None:
         ring = self.routing.ring
         if self._now >= operation.end:
             return
@@ -341,11 +341,11 @@ class Coordinator(BaseCoordinator[Operation, Call]):
         else:
             self._on_answer(operation, sent, OWNERS_CHANGED)
 
-    def _on_silent(self, operation: Operation, calls: Sequence[Call]) -> None:
+    def _on_silent(self, operation: Operation, calls: Sequence[NodeCall]) -> None:
         for node in sorted({sent.send.node for sent in calls}):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
-    def _on_answer(self, operation: Operation, sent: Call, result: CallResult) -> None:
+    def _on_answer(self, operation: Operation, sent: NodeCall, result: CallResult) -> None:
         if sent.combined is not None:
             if (combined := sent.combined.on_end(sent.part, result)) is None:
                 return

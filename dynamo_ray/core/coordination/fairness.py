@@ -13,7 +13,7 @@ from dynamo_ray.core.messages.unions import ClientRequest
 
 QUANTUM = 64 * 1024
 LIGHT_BYTES = 16 * 1024
-SMALL_KEYS, SMALL_WEIGHT = 128, 4 * KEY_COST  # see Allowance in takeover.py
+SMALL_KEYS, SMALL_WEIGHT = 128, 4 * KEY_COST  # see Allowance in fallback_to_python.py
 BACKLOG_FACTOR = 16  # the keys in a full backlog, as a multiple of `limits.in_flight`
 SHARED_FOR_S = 60.0
 

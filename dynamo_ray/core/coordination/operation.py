@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.messages import Code, Fetched, Merged, Mint, Minte
 from dynamo_ray.core.messages.unions import DataRequest
 
 
-class Call(NamedTuple):
+class NodeCall(NamedTuple):
     """A request that a coordinator sent to a node.
 
     `send` is the message as originally addressed, and `part` is what was actually sent. They differ
@@ -90,7 +90,9 @@ class Operation(KeyGroup):
             return False
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
-    def retry_parts(self, call: Call, ring: Ring, suspected: frozenset[bytes]) -> list[Part] | None:
+    def retry_parts(
+        self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]
+    ) -> list[Part] | None:
         """Return the messages that resend a refused call to the keys' current owners in `ring`.
 
         Returns None if the call cannot be retried, for example because a new owner is suspected.
@@ -102,7 +104,7 @@ class Operation(KeyGroup):
         nodes = {part.node for part in parts or ()}
         return parts if suspected.isdisjoint(nodes) and self._is_free(parts or (), send) else None
 
-    def on_sent(self, call: Call) -> None:
+    def on_sent(self, call: NodeCall) -> None:
         node, meant = call.part.node, call.send.node
         if node in self.reached:
             self.reached[node].add(meant)
@@ -130,20 +132,20 @@ class Operation(KeyGroup):
 
 
 def calls_of(
-    send: Send[DataRequest], parts: Sequence[Part], before: Call | None = None
-) -> list[Call]:
-    """Return a Call record for each of `parts`, the per-node pieces of the message `send`.
+    send: Send[DataRequest], parts: Sequence[Part], before: NodeCall | None = None
+) -> list[NodeCall]:
+    """Return a NodeCall record for each of `parts`, the per-node pieces of the message `send`.
 
     If the parts are a retry, `before` is the earlier call that a node refused.
     """
     if before is None and len(parts) == 1:
-        return [Call(send, parts[0])]
+        return [NodeCall(send, parts[0])]
     combined, tries = (before.combined, before.tries + 1) if before is not None else (None, 1)
     if combined is None and len(parts) > 1:
         combined = CombinedReply(send)
     if combined is not None:
         combined.add(parts)
-    return [Call(send, part, combined, tries) for part in parts]
+    return [NodeCall(send, part, combined, tries) for part in parts]
 
 
 def _held_by(sent: Iterable[Part | Send[DataRequest]]) -> set[bytes]:

@@ -130,8 +130,8 @@ class PutRequest(RowResults):
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
             clocks = [clock for clock in clocks if clock is not None]
         keys, contexts = self._message.keys, self._contexts
-        sealed = cast("Sequence[bytes]", clocks)
-        tokens = self._routing.contexts.tokens([keys[row] for row in rows], sealed)
+        known = cast("Sequence[bytes]", clocks)
+        tokens = self._routing.contexts.tokens([keys[row] for row in rows], known)
         for row, token in zip(rows, tokens, strict=True):
             contexts[row] = token
 
@@ -153,11 +153,11 @@ class PutRequest(RowResults):
         return groups
 
     def _open_contexts(self, message: ClientPut) -> list[bytes | None]:
-        clocks, unseal = list(message.contexts), self._routing.contexts.open
+        clocks, verify = list(message.contexts), self._routing.contexts.open
         for row in sorted(self.left):
             token = clocks[row]
             if token is not None:
-                clocks[row] = CONCURRENT if token == b"" else unseal(message.keys[row], token)
+                clocks[row] = CONCURRENT if token == b"" else verify(message.keys[row], token)
                 if clocks[row] is None:
                     self.fail(row, Failure(row, Code.INVALID_CONTEXT, 0, 0))
         return clocks

@@ -1,7 +1,7 @@
 """An owner's votes on exact keys (the acceptor of CASPaxos).
 
 The acceptor refuses to vote if it may have lost earlier votes of its slot, or if it disagrees with
-the proposer about the partition's lines (vote histories).
+the proposer about the partition's acceptor ids.
 
 To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
 promise, and keeps the promises themselves in memory. After a restart it treats that limit as
@@ -73,10 +73,10 @@ class Acceptor:
         self._metadata: dict[int, PartitionMeta] = {}
         self._invalidated: dict[int, bytes] = {}
         self._promised: dict[int, bytes] = {}
-        """By partition, the highest ballot that was reserved before a restart or a move."""
+        """By partition, the highest ballot that was reserved before a restart or a transfer."""
         self._slots: dict[int, tuple[int, int]] = {}  # partition -> slot and its generation
         self.voting: dict[int, bytes] = {}
-        """The lines of each partition in which this node owns a slot and has all its votes."""
+        """The acceptor ids of each owned partition for which this node has all its votes."""
         self.without_votes: set[int] = set()
         """The partitions in which this node owns a slot but lacks its earlier votes."""
         self.cutoffs: dict[int, bytes] = {}
@@ -157,7 +157,7 @@ class Acceptor:
     def effective_meta(self, partition: int) -> PartitionMeta:
         """Return the partition's metadata as it will be once the node has logged that it may vote.
 
-        A new node, or the receiver of a move, has all of its slot's votes before it can log that.
+        A new node, or the target of a transfer, has all of its slot's votes before it can log that.
         """
         meta, owned = self.meta(partition), self._slots.get(partition)
         if owned is None:
@@ -186,8 +186,8 @@ class Acceptor:
     def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
         """Make the acceptor refuse ballots below `meta.reserved` for the partition's exact keys.
 
-        Promises are not logged one by one, so they are lost in a restart or a move. `meta.reserved`
-        is a logged ballot that is at least as high as all of them.
+        Promises are not logged one by one, so they are lost in a restart or a transfer.
+        `meta.reserved` is a logged ballot that is at least as high as all of them.
         """
         self._promised[partition] = max(meta.reserved, self._promised.get(partition, NO_BALLOT))
 
@@ -213,7 +213,7 @@ class Acceptor:
 
     def store(self, partition: int, meta: PartitionMeta) -> Row:
         if self.spare and meta.voting_as != self.meta(partition).voting_as:
-            self.spare.discard(partition)  # the registers were deleted, or a move replaces them
+            self.spare.discard(partition)  # the registers were deleted, or a transfer replaces them
         self._metadata[partition] = meta
         self._update_votes(partition)
         return partition, META_KEY, meta.to_bytes()
@@ -303,7 +303,7 @@ class Acceptor:
         """Return an exact key's register, or an empty one if this node holds none for the key."""
         encoded = self.registers.maps[partition].get(key)
         meta, least = self.meta(partition), self._promised[partition]
-        if encoded is None:  # start from the floor, so that promises for removed keys stay in force
+        if encoded is None:  # the GC watermark keeps the promises for removed keys in force
             return Register(max(meta.watermark.promised, least))
         register = decode_register(encoded)
         return register if register.promised >= least else Register(least, *register[1:])
@@ -324,8 +324,9 @@ class Acceptor:
         if first is None or first[0] != since:
             first = since, now_ms
             if has_no_margin(content) and not is_new:
-                # After a restart or a move, only the wall time tells how much has passed. A lease
-                # is timed from zero instead, because a wrong system clock must not shorten it.
+                # After a restart or a transfer, only the wall time tells how much has passed. A
+                # lease is timed from zero instead, because a wrong system clock must not shorten
+                # it.
                 if self.wall_offset_ms is None:
                     return 0
                 seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
@@ -338,7 +339,7 @@ class Acceptor:
         return type(self.ttl_started_at.get(place)) is Estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
-        """Replace an estimate with what a majority says, if that makes the value younger."""
+        """Correct a TTL's estimated start to the time that a majority reports, if that is later."""
         first = self.ttl_started_at.get(place)
         if type(first) is Estimate:
             self.ttl_started_at[place] = Estimate(first.since, max(first.seen_ms, seen_ms))
@@ -352,7 +353,8 @@ class Acceptor:
     def forget(self, places: Iterable[KeyRef], ballots: Iterable[bytes]) -> list[PersistVotes]:
         """Delete each register that holds no value and whose accepted ballot is the given one.
 
-        The partition's floor takes over the register's promise, operation ids and version number.
+        The partition's GC watermark takes over the register's promise, operation ids and version
+        number.
         """
         rows: list[Row] = []
         watermarks: dict[int, list[tuple[bytes, bytes, int]]] = {}
@@ -384,7 +386,8 @@ class Acceptor:
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:
             # Each ballot is promised only once, so two proposers may safely create the same one. A
-            # ballot of other lines is refused, because an heir does not know their promises.
+            # ballot with other acceptor ids is refused, because a recovering acceptor does not know
+            # their promises.
             is_free = ballot > promised or (ballot == promised and content is not None)
             if not is_free or not has_acceptor_ids(ballot, meta.acceptor_ids):
                 return KeyVote(False, promised=promised)

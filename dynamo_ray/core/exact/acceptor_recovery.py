@@ -1,13 +1,13 @@
 """Recovers a slot's votes on exact keys after its node or disk was lost.
 
-The heir begins a new line (vote history), and copies all registers from enough other owners to
-overlap with every majority. Those owners first store the new line, so that delayed votes of the
-lost node no longer count. The heir then logs the registers and starts to vote.
+The recovering acceptor takes a new acceptor id, and copies all registers from enough other owners
+to overlap with every majority. Those owners first store the new acceptor id, so that delayed votes
+of the lost node no longer count. It then logs the registers and starts to vote.
 
-If too many other owners have lost their votes too, the heir waits until an operator accepts the
-data loss, and then merges what remains. With N = 1 there is no other owner, so it asks all nodes
-what they have kept from a move (spare_votes.py), and needs no operator.
-See the rule one-vote-history in docs/internals/invariants.md.
+If too many other owners have lost their votes too, the recovering acceptor waits until an operator
+accepts the data loss, and then merges what remains. With N = 1 there is no other owner, so it asks
+all nodes what they have kept from a transfer (spare_votes.py), and needs no operator. See the rule
+one-vote-history in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.acceptor import Acceptor, Row
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
@@ -49,7 +49,12 @@ VOTES_MISSING = Refused(
 )
 
 
+Page = RecoveredRegisters
+
+
 class Recovery:
+    """The registers that a recovering acceptor has collected for one partition."""
+
     def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
         self.acceptor_ids = acceptor_ids
         self.since_ms = now_ms
@@ -59,13 +64,9 @@ class Recovery:
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
         self.meta: PartitionMeta | None = None
-        self._with_cutoff: list[
-            tuple[bytes, RecoveredRegisters, bytes]
-        ] = []  # `after`, page and cutoff
+        self._with_cutoff: list[tuple[bytes, Page, bytes]] = []  # `after`, page and cutoff
         self._first_cutoffs: dict[bytes, bytes] = {}
-        self.spares: list[
-            tuple[bytes, bytes, RecoveredRegisters]
-        ] = []  # at N = 1: node, `after` and page
+        self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
     def add_current_spares(self, own: Watermark) -> None:
         """Add the pages in `spares`, except those from before a removal of tombstones."""
@@ -112,17 +113,17 @@ class VoteRecovery:
         self._ring = ring
         self._page_bytes = page_bytes
         self._recoveries: dict[int, Recovery] = {}
-        self._begun: dict[int, bytes] = {}  # partition -> the line that this run began
+        self._begun: dict[int, bytes] = {}  # partition -> the acceptor id taken in this run
         self._id = b""
         self._accepts_loss: set[int] = set()
 
     @property
     def needed(self) -> int:
-        """How many other owners an heir must copy from, so that they overlap every majority."""
+        """How many other owners to copy lost votes from, so that they overlap every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        self._id = incarnation[-8:]  # the id of each line that a recovery begins
+        self._id = incarnation[-8:]  # the suffix of each new acceptor id
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
@@ -170,13 +171,13 @@ class VoteRecovery:
             reply.registers, reply.meta
         ):
             return []
-        with_acceptor_ids = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
+        rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         if (
             reply.acceptor_ids
             or self._acceptor.meta(partition).acceptor_ids != recovery.acceptor_ids
         ):
             del self._recoveries[partition]
-            return [self._acceptor.registers.put(with_acceptor_ids)] if with_acceptor_ids else []
+            return [self._acceptor.registers.put(rows)] if rows else []
         if self._ring.copies == 1:
             recovery.spares.append((node, request.after, reply))
         else:
@@ -205,8 +206,8 @@ class VoteRecovery:
         return self._may_lose(partition) and recovery.copied.issuperset(self._sources(partition))
 
     def on_recover_registers(self, to: ReplyTo, message: RecoverRegisters) -> list[Effect]:
-        """Answer an heir's request for a page of this node's registers."""
-        # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
+        """Answer a recovering acceptor's request for a page of this node's registers."""
+        # The reply waits until the sender's new id is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_acceptor_ids(partition, message.acceptor_ids)
         out: list[Effect] = [acceptor.registers.put(rows)] if rows else []
@@ -215,7 +216,7 @@ class VoteRecovery:
             reply: NodeReply = RecoveredRegisters([], [], b"", meta.acceptor_ids, True)
         elif not acceptor.votes_for(partition) and not message.accepts_loss:
             reply = VOTES_MISSING
-        elif self._ring.copies == 1 and not meta.voting_as:  # at most the rest of a failed move
+        elif self._ring.copies == 1 and not meta.voting_as:  # at most the rest of a failed transfer
             reply = RecoveredRegisters([], [], meta.to_bytes(), b"", True)
         else:
             keys, registers, is_last = self._page(partition, message.after)
@@ -302,7 +303,7 @@ class VoteRecovery:
         meta = PartitionMeta(recovery.acceptor_ids, voting_as, watermark, cutoff=cutoff)
         recovery.drop_removed()
         stored = acceptor.registers.maps[partition]
-        rows: list[tuple[int, bytes, bytes | None]] = [
+        rows: list[Row] = [
             (partition, key, None)
             for key in list(stored)
             if key != META_KEY and key not in recovery.registers
@@ -313,5 +314,5 @@ class VoteRecovery:
         rows.append(acceptor.store(partition, meta))
         del self._recoveries[partition]
         self._accepts_loss.discard(partition)
-        self._begun.pop(partition, None)  # a later recovery must begin a new line
+        self._begun.pop(partition, None)  # a later recovery must take a new acceptor id
         return acceptor.registers.put(rows)

@@ -1,12 +1,12 @@
-"""The byte encodings of the lines (vote histories), ballots and registers of exact keys.
+"""The byte encodings of the acceptor ids, ballots and registers of exact keys.
 
-    line      number (u32), id (8 bytes)
-    lines     one line per slot of the partition, in slot order
-    ballot    lines, counter (u64), node id (8 bytes); b"" is lower than every ballot
-    register  length (u16), promised ballot, length (u16), accepted ballot, content
+    acceptor id   number (u32), unique suffix (8 bytes)
+    acceptor ids  one for each slot of the partition, in slot order
+    ballot        acceptor ids, counter (u64), node id (8 bytes); b"" is lower than every ballot
+    register      length (u16), promised ballot, length (u16), accepted ballot, content
 
-Integers are big-endian, so ballots can be compared as bytes. A slot's new line has a greater number
-than its old one, so ballots with the new line outrank the earlier ones.
+Integers are big-endian, so ballots can be compared as bytes. An acceptor that has lost its state
+takes an id with a greater number, so ballots with the new id outrank the earlier ones.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An owner's part in compactions (compaction.py): when to begin one, and its answers to others.
+"""Begins and answers compactions, which remove tombstones while an owner is down (compaction.py).
 
 A cutoff is stored in a form that earlier releases ignore. So a node takes part only once all nodes
 support it, and its data directory is marked with the feature level.
@@ -150,7 +150,7 @@ class Compactor:
     def _set_cutoff(self, request: SetCutoff) -> list[Row]:
         assert self.is_enabled, "an earlier release would ignore the cutoff"
         meta = self._acceptor.meta(request.partition)
-        # The floor must cover keys that other owners have removed and this one never had.
+        # The GC watermark must cover keys that other owners have removed and this one never had.
         watermark = meta.watermark.merged(decode_watermark(request.watermark))
         cutoff = max(meta.cutoff, request.cutoff)
         if request.has_all_owners:

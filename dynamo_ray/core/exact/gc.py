@@ -1,7 +1,7 @@
 """Decides when to remove what exact keys leave behind: expired values, tombstones and promises.
 
     changed register ──► index by due time ──► queue of its partition ──► `Remover`
-    (or one found at startup, or after a move)
+    (or one found at startup, or after a transfer)
 
 An expired value is replaced with a tombstone. A tombstone is removed once the writes before it can
 no longer be retried. A value without a lifetime is in no index, and costs nothing.
@@ -169,7 +169,7 @@ class GarbageCollector:
         return self._compactor.begin(partition, self._unreachable)
 
     def _is_recovered(self, partition: int) -> bool:
-        """True if the partition has a cutoff, although all its owners are reachable."""
+        """True if tombstones were removed without an owner, and all owners are reachable again."""
         has_all = self._unreachable.isdisjoint(self._ring.owners(partition))
         return has_all and partition in self._acceptor.cutoffs
 

@@ -1,10 +1,10 @@
 """An owner's per-partition metadata for exact keys, stored beside the registers.
 
-    lines     the partition's lines (vote histories), as far as this node knows them
-    held      the slot, generation and line for which this node has all votes, or b"" if none
-    floor     the greatest promised ballot, operation id and version of all removed keys
-    reserved  an upper limit for the ballots that the node promised without logging them
-    cutoff    the ballot under which keys without a register count as deleted (compaction.py)
+    acceptor_ids  the ids of the partition's acceptors, as far as this node knows them
+    voting_as     the slot, generation and acceptor id for which this node has all votes, or b""
+    watermark     the greatest promised ballot, operation id and version of all removed keys
+    reserved      an upper limit for the ballots that the node promised without logging them
+    cutoff        the ballot under which keys without a register count as deleted (compaction.py)
 
 The node may vote only while `voting_as` matches the current state of the slot that it owns.
 """
@@ -24,10 +24,8 @@ META_KEY = b""
 """The key under which a partition's metadata is stored. Clients cannot use an empty key."""
 SIZES = struct.Struct(">HHHH")
 SLOT = struct.Struct(">BIQ")
-VOTING, COMMITTED = (
-    1,
-    2,
-)  # SEALED: a receiver has the votes, but may not use them until it owns the slot
+VOTING = 1
+COMMITTED = 2  # a transfer's target has the votes, but may not use them until it owns the slot
 
 
 class Watermark(NamedTuple):
@@ -85,7 +83,8 @@ class PartitionMeta(NamedTuple):
         If the node lacks any of the slot's earlier votes, the metadata is returned unchanged.
         `index` is the slot's position among the partition's N slots.
         """
-        # The node has them if it had them in the previous generation, or received them in a move.
+        # The node has them if it had them in the previous generation, or received them in a
+        # transfer.
         acceptor_id = acceptor_id_of(self.acceptor_ids, index)
         before = encode_voting_as(slot, generation - 1, acceptor_id) if generation else b""
         if (

@@ -301,7 +301,8 @@ class Proposer:
         elif not vote.done:
             if vote.acceptor_ids:
                 out += self._merge_acceptor_ids(current.place[0], vote.acceptor_ids)
-            # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
+            # An owner that refuses despite equal acceptor ids lacks votes, or is giving its slot
+            # away.
             if (
                 vote.acceptor_ids == current.acceptor_ids
                 and current.place[0] not in self._acceptor.closed
@@ -481,7 +482,7 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     age_ms = max([vote.age_ms for vote in shown])
     if age_ms < 0:  # all are estimates, and this is the lowest, so one wrong clock does no harm
         age_ms = ~age_ms
-    if latest != NO_BALLOT and not shown[0].watermark:  # with a floor, the ballot is a cutoff
+    if latest != NO_BALLOT and not shown[0].watermark:  # else the ballot is a cutoff
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
     watermark = EMPTY_WATERMARK
     for vote in votes:

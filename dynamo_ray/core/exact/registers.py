@@ -24,7 +24,7 @@ class Registers:
         self.on_changed: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
         """A callback that gets the partitions and keys of each change."""
         self.changed: dict[KeyRef, None] = {}
-        """The registers that the sweeper must look at again, as an ordered set."""
+        """The registers that the garbage collector must look at again, as an ordered set."""
         self.awaited: dict[int, dict[bytes, int]] = {}
         """By partition, the keys for whose next change a client waits, and their versions."""
         self.touched: dict[KeyRef, None] = {}
@@ -80,7 +80,7 @@ class Registers:
         return changed
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Start to track which exact keys of a partition must still be sent to a move's receiver.
+        """Start to track which exact keys of a partition must still be sent to a transfer's target.
 
         Returns a dict, used as an ordered set, that initially holds all keys. The caller removes
         each key that it has sent, and a key is added again whenever it changes.

@@ -9,8 +9,9 @@
 A compaction (compaction.py) uses the same rounds to repair keys on which the owners differ.
 
 If another owner has a later value, the round writes that back, so that this node's register is
-up to date and does not come up again. Nothing is retried here: every key goes back to the sweeper.
-Clients' operations do not wait for these rounds, and win because their ballots are later.
+up to date and does not come up again. Nothing is retried here: every key goes back to the garbage
+collector. Clients' operations do not wait for these rounds, and win because their ballots are
+later.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ class Garbage(IntEnum):
         return copies if self is Garbage.TOMBSTONE else copies // 2 + 1
 
 
-# A key in a round: its place, lines, the ballot to send, this node's accepted ballot, and a
+# A key in a round: its place, acceptor ids, the ballot to send, this node's accepted ballot, and a
 # content. That is the one to accept, or in the steps before, this node's own.
 Item = tuple[KeyRef, bytes, bytes, bytes, bytes]
 
 
-class Batch:
+class PaxosBatch:
     """A Paxos phase that is run together for several keys with the same owners."""
 
     def __init__(
@@ -92,7 +93,7 @@ class Remover:
         self._proposer = proposer
         self._ring = ring
         self._page_bytes = page_bytes
-        self._batches: dict[int, Batch] = {}  # by the id of the request
+        self._batches: dict[int, PaxosBatch] = {}  # by the id of the request
         self._running: set[KeyRef] = set()
         self.in_flight: Counter[Garbage] = Counter()
         self._outcomes: dict[tuple[int, Garbage], bool] = {}
@@ -139,7 +140,7 @@ class Remover:
         self, kind: Garbage, places: list[KeyRef], unreachable: frozenset[bytes], now_ms: int
     ) -> list[Effect]:
         """Begin to remove these keys, except those that are no longer garbage of this kind."""
-        if kind is Garbage.PROMISE:  # the floor takes a promise over, so no other owner is needed
+        if kind is Garbage.PROMISE:  # the GC watermark keeps it, so no other owner is needed
             return [*self._acceptor.forget(places, [NO_BALLOT] * len(places))]
         by_partition: dict[int, list[KeyRef]] = {}
         for place in places:
@@ -225,19 +226,19 @@ class Remover:
             size += len(item[0][1]) + (len(item[4]) if step is PaxosPhase.ACCEPTING else 0)
         out: list[Effect] = []
         for page in pages:
-            batch = Batch(kind, step, nodes, page)
+            batch = PaxosBatch(kind, step, nodes, page)
             self._batches[id(batch.request)] = batch
             out += [Send(node, batch.request) for node in nodes]
         return out
 
-    def _split(self, batch: Batch) -> list[Effect]:
+    def _split(self, batch: PaxosBatch) -> list[Effect]:
         """Repeat a step in two halves, because an owner's values did not fit in its reply."""
         assert len(batch.items) > 1
         batch.is_decided, middle = True, len(batch.items) // 2
         halves = batch.items[:middle], batch.items[middle:]
         return [effect for half in halves for effect in self._prepare(batch, half)]
 
-    def _decide(self, batch: Batch) -> list[Effect]:
+    def _decide(self, batch: PaxosBatch) -> list[Effect]:
         """Take the next step, unless an outstanding reply may still let more keys succeed."""
         assert not batch.is_decided
         is_repair = batch.kind is Garbage.DISPUTED
@@ -256,7 +257,7 @@ class Remover:
         self._end(batch, [batch.items[row] for row in granted], has_failed=False)
         return []
 
-    def _on_read(self, batch: Batch, rows: list[int]) -> list[Effect]:
+    def _on_read(self, batch: PaxosBatch, rows: list[int]) -> list[Effect]:
         agreed, disputed = list[Item](), list[Item]()
         ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
         for row in rows:
@@ -267,7 +268,7 @@ class Remover:
         out = self._forget(batch, [(item[0], item[3]) for item in agreed])
         return out + self._prepare(batch, disputed)
 
-    def _on_repair_read(self, batch: Batch, rows: list[int]) -> list[Effect]:
+    def _on_repair_read(self, batch: PaxosBatch, rows: list[int]) -> list[Effect]:
         # The lists of a busy key differ because of writes in flight, which need no repair.
         settled, disputed = list[Item](), list[Item]()
         ballots = list(zip(*[reply.accepted for reply in batch.replies.values()], strict=True))
@@ -278,14 +279,14 @@ class Remover:
         self._end(batch, settled, has_failed=False)
         return self._prepare(batch, disputed)
 
-    def _prepare(self, batch: Batch, items: list[Item]) -> list[Effect]:
+    def _prepare(self, batch: PaxosBatch, items: list[Item]) -> list[Effect]:
         items = [
             (place, acceptor_ids, self._proposer.next_ballot(acceptor_ids), accepted, own)
             for place, acceptor_ids, _, accepted, own in items
         ]
         return self._send(batch.kind, PaxosPhase.PREPARING, batch.nodes, items)
 
-    def _on_prepared(self, batch: Batch, rows: list[int]) -> list[Effect]:
+    def _on_prepared(self, batch: PaxosBatch, rows: list[int]) -> list[Effect]:
         assert not rows or 2 * len(batch.replies) > self._ring.copies
         votes = list(zip(*[reply.rows() for reply in batch.replies.values()], strict=True))
         items: list[Item] = []
@@ -298,7 +299,7 @@ class Remover:
             items.append((place, acceptor_ids, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 
-    def _forget(self, batch: Batch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
+    def _forget(self, batch: PaxosBatch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:
         if not rows:
             return []
         assert len(batch.replies) >= self._ring.copies, "every owner has the tombstones"
@@ -306,7 +307,7 @@ class Remover:
         message = Forget(keys, partitions, [ballot for _, ballot in rows])
         return [Send(node, message) for node in batch.nodes]
 
-    def _end(self, batch: Batch, items: Iterable[Item], has_failed: bool) -> None:
+    def _end(self, batch: PaxosBatch, items: Iterable[Item], has_failed: bool) -> None:
         places = [item[0] for item in items]
         if batch.kind is Garbage.DISPUTED:
             self._repaired += [(*place, not has_failed) for place in places]

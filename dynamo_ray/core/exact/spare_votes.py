@@ -1,8 +1,9 @@
-"""Keeps the registers that a move leaves behind at N = 1, until the slot's owner votes.
+"""Keeps the registers that a transfer leaves behind at N = 1, until the slot's owner votes.
 
-With more copies, an heir recovers its votes from the other owners. With one copy there are none.
-If the giver or the receiver is lost as a move completes, the other one has the only registers. So a
-node that does not own the slot afterwards keeps them, and an heir collects them (heirs.py).
+With more copies, a recovering acceptor recovers its votes from the other owners. With one copy
+there are none. If the source or the target is lost as a transfer completes, the other one has the
+only registers. So a node that does not own the slot afterwards keeps them, and a recovering
+acceptor collects them (acceptor_recovery.py).
 """
 
 from __future__ import annotations
@@ -41,9 +42,7 @@ class SpareVotes:
         del self._open_requests[partition]
         if not isinstance(reply, RecoveredRegisters):
             return []
-        if (
-            reply.acceptor_ids
-        ):  # the owner says whether it votes only to a request with its own lines
+        if reply.acceptor_ids:  # the owner says whether it votes only if the ids are current
             rows = acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         else:
             rows = acceptor.drop_spare(partition)

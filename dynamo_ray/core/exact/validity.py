@@ -24,7 +24,7 @@ CORRUPT = Refused(
     " `dynamo-ray data verify`",
 )
 _WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before the promised ballot
-_BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the lines
+_BALLOT_TAIL_BYTES = len(make_ballot(b"", 0, MAX_NODE_ID))  # the part after the acceptor ids
 
 
 def is_valid_request(request: AcceptorRequest) -> bool:

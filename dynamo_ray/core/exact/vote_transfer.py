@@ -1,7 +1,7 @@
-"""Sends a slot's votes on exact keys to the receiver of a move, so that no vote is lost.
+"""Sends a slot's votes on exact keys to the target of a transfer, so that no vote is lost.
 
-The giver sends all registers in pages, and resends those that change. It then stops voting, and
-sends the remaining changes and the partition's metadata. It votes again only if the move fails.
+The source sends all registers in pages, and resends those that change. It then stops voting, and
+sends the remaining changes and the partition's metadata. It votes again only if the transfer fails.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ class VoteTransfer:
         self._is_first = True
         self._left = acceptor.registers.watch(partition)
         self.is_complete = False
-        """True once the receiver has fsynced all registers."""
+        """True once the target has fsynced all registers."""
 
     @property
     def is_caught_up(self) -> bool:
         return not self._is_first and len(self._left) <= MAX_LAG_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> TransferRegisters:
-        """Return the next page of exact keys' registers to send to the receiver of a move.
+        """Return the next page of exact keys' registers to send to the target of a transfer.
 
-        `token` is the move's id. `is_closed` is True once the giver has stopped voting; until then,
-        no page is flagged as the last one.
+        `token` is the transfer's id. `is_closed` is True once the source has stopped voting; until
+        then, no page is flagged as the last one.
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
@@ -83,9 +83,10 @@ def on_transfer_registers(
     generation: int,
     copies: int,
 ) -> list[Effect]:
-    """Store a page of registers at the receiver of a move, and reply to `to` after the fsync.
+    """Store a page of registers at the target of a transfer, and reply to `to` after the fsync.
 
-    `generation` is the slot's generation after the move, and `copies` is the replication factor N.
+    `generation` is the slot's generation after the transfer, and `copies` is the replication factor
+    N.
     """
     partition, stored = page.partition, acceptor.registers.maps[page.partition]
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
@@ -102,7 +103,7 @@ def on_transfer_registers(
     if page.meta:
         received = decode_meta(page.meta)
         copy, voting_as = slot % copies, b""
-        if received.holds(slot, generation - 1, copy):  # else the giver itself lacked votes
+        if received.holds(slot, generation - 1, copy):  # else the source itself lacked votes
             voting_as = encode_voting_as(
                 slot, generation, acceptor_id_of(received.acceptor_ids, copy), COMMITTED
             )

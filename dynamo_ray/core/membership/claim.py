@@ -12,7 +12,7 @@ each of the zones a, b and c:
 A partition's cells are Q apart, and no node covers more than Q cells, so no node gets two copies of
 a partition. The same holds for zones if there are at least N of them.
 
-Every member computes this layout from the charter, so the result must never change between
+Every member computes this layout from the cluster config, so the result must never change between
 releases, not even in how ties are broken.
 """
 

@@ -1,7 +1,7 @@
-"""The charter: a cluster's id, name, settings and first storage nodes.
+"""The cluster config: a cluster's id, name, settings and first storage nodes.
 
-Every member receives the charter at startup, so no central service has to provide it. Only the
-settings can change. The initial ring is computed from the charter (Dynamo §4.2).
+Every member receives the cluster config at startup, so no central service has to provide it. Only
+the settings can change. The initial ring is computed from the cluster config (Dynamo §4.2).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ FORMAT = 2  # format 2 added each member's machine
 
 
 class ClusterConfigError(ValueError):
-    """Raised when a charter is invalid or too new, or does not list a requested node."""
+    """Raised when a cluster config is invalid or too new, or does not list a requested node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class ClusterConfig:
 
 
 def config_from(data: dict[str, Any]) -> ClusterConfig:
-    """Build a Charter from the output of `Charter.to_dict`.
+    """Build a ClusterConfig from the output of `ClusterConfig.to_dict`.
 
     Raises ClusterConfigError if a field is missing or invalid, or if the format is from a newer
     release.

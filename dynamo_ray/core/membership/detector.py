@@ -29,7 +29,7 @@ LN_10 = 2.302585092994046
 
 
 def beat_s(times: Times, nodes: int) -> float:
-    """Return the seconds between two pings to the same node, when `nodes` nodes are watched."""
+    """Return the seconds between two pings to the same node, when `nodes` nodes are monitored."""
     # Use a whole number of heartbeats, so that all members on a machine wake up together. Cap it so
     # that even a late first ping arrives within `suspect_s`.
     most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
@@ -76,7 +76,7 @@ class FailureDetector:
         self._last_tick: float | None = None
 
     def watch(self, nodes: Iterable[bytes], now: float) -> None:
-        """Set the nodes to watch. A newly watched node counts as last heard from at `now`."""
+        """Set the nodes to monitor. A newly monitored node counts as last heard from at `now`."""
         wanted = set(nodes)
         self.beat_s = beat_s(self._times, len(wanted))
         for node in wanted - self._histories.keys():

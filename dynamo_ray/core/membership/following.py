@@ -61,7 +61,7 @@ FollowerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
-    """Return the ends that remove a node, and keep its machine from getting one automatically."""
+    """Return a view that removes a node, and keeps its machine from getting one automatically."""
     # An end lasts as long as the cluster does, and every release passes it on.
     ended = [node.node, _id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(ended, b""))
@@ -458,8 +458,8 @@ class _Round:
                 self._waiting.append(f"the replacement of {old.name} waits, because {why}")
                 return
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
-        end = View(removals={ending.node: ending.heir})
-        self.effects.append(Publish(seen.placement.learn(end).view))
+        removal = View(removals={ending.node: ending.heir})
+        self.effects.append(Publish(seen.placement.learn(removal).view))
 
     def _prepare_replacement(self, old: Member, ending: Ending) -> str:
         """Return what a decided replacement waits for, and empty its node if that is back.
@@ -503,7 +503,7 @@ class _Round:
             m for m in seen.owners if seen.is_up(m) and not (ending and ending.node == m.node)
         )
         drained = (one for one in sources if one.machine in seen.draining and not one.weight)
-        # A partition takes all its moves from one plan, which keeps its copies apart.
+        # A partition takes all its transfers from one plan, which keeps its copies apart.
         busy = {slot // ring.copies for slot in seen.placement.under_way}
         return [
             at for m in drained for at in ring.slots_of(m.node) if at // ring.copies not in busy
@@ -546,7 +546,7 @@ class _Round:
         full = {node for node in serving if not seen.is_up(seen.members[node])}
         ready = urgent if placement.under_way else {move.partition for move in plan.moves}
         ready -= {slot // copies for slot, node in plan.targets.items() if node in full}
-        # A giver must write to its disk too, and a move that is stuck holds up later ones.
+        # A source must write to its disk too, and a transfer that is stuck holds up later ones.
         ready -= {at // copies for at in plan.targets if plan.before.slots[at] in full}
         targets = {slot: node for slot, node in plan.targets.items() if slot // copies in ready}
         if not plan.moves:

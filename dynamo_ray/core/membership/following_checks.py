@@ -121,7 +121,7 @@ def holds_nothing(status: Mapping[str, Any]) -> bool:
 
 
 def objection(seen: Observation, lost: Member) -> str:
-    """Return the first reason not to end the node `lost`, or ""."""
+    """Return the first reason not to remove the node `lost`, or ""."""
     checks = [host_is_back, zone_is_missing, many_are_missing] if seen.slots[lost.node] else []
     checks += [owners_lack_data, owners_lack_votes, only_copy, owners_hear_it, no_place]
     return next(filter(None, (check(seen, lost) for check in checks)), "") or mixed_releases(seen)

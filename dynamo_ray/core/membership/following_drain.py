@@ -1,4 +1,4 @@
-"""The moves that empty draining machines while the ring cannot be balanced.
+"""The transfers that empty draining machines while the ring cannot be balanced.
 
 A balanced ring would give slots to nodes that are down, or are about to be replaced.
 """
@@ -15,9 +15,9 @@ from dynamo_ray.core.membership.ring import NodeId
 def drain_moves(
     seen: Observation, slots: Iterable[int], ending: Ending | None
 ) -> dict[int, NodeId]:
-    """Return a receiver for each of `slots` whose partition has W live copies.
+    """Return a target for each of `slots` whose partition has W live copies.
 
-    A receiver is up, and its machine has no other copy, even once `ending` is published.
+    A target is up, and its machine has no other copy, even once `ending` is published.
     """
     ring, w = seen.placement.ring, seen.placement.config.settings.w
     replacements = {ending.node: ending.heir} if ending else {}

@@ -16,7 +16,7 @@ from dynamo_ray.core.membership.ring import Member, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """The decision to end a node. `heir` replaces it, or is b"" if the node is removed."""
+    """The decision to remove a node. `heir` is its replacement, or b"" if it has none."""
 
     node: NodeId
     name: str

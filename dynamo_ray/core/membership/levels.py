@@ -19,7 +19,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import NodeId
 
 REVISIONS = 1 << 32
-CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its charter's revision
+CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its config's revision
 
 
 class Level(IntEnum):
@@ -56,17 +56,17 @@ def published_level(record: MemberRecord) -> int:
 
 
 def config_bits(config_revision: int) -> int:
-    """Return what a node adds to FIRST_REVISION to publish the revision of its charter."""
+    """Return the bits with which a node's membership record shows its config's revision."""
     return config_revision * CONFIG_UNIT % REVISIONS
 
 
 def published_configs(nodes: Iterable[MemberRecord]) -> set[int]:
-    """Return the distinct `config_bits` of these nodes."""
+    """Return the distinct revisions of the cluster config that these nodes publish."""
     return {config_bits(one.revision // CONFIG_UNIT) for one in nodes}
 
 
 def agree_on_other_config(nodes: Iterable[MemberRecord], config_revision: int) -> bool:
-    """Return whether all `nodes` publish the same revision of the charter, but not this one."""
+    """Return whether all `nodes` agree on a revision of the config other than this one."""
     published = published_configs(nodes)
     return len(published) == 1 and config_bits(config_revision) not in published
 

@@ -1,10 +1,10 @@
-"""The view: what one member knows about the cluster's members, slot owners and planned moves.
+"""The view: what one member knows about the cluster's members, slot owners and planned transfers.
 
     part               content                                     written by
     records            each member's address, zone and so on       the member itself
     slots              the owners of slots that have moved         the slot's current owner
     transfer_requests  which slots should move, and to which node  an operator's command
-    ends               the nodes that were removed or replaced     an operator's command
+    removals           the nodes that were removed or replaced     an operator's command
 
 Views are merged entry by entry: a newer membership record replaces an older one, a slot entry with
 a higher generation replaces one with a lower, and the removal of a node is final. The order of
@@ -19,8 +19,8 @@ from math import isfinite
 from typing import Any, NamedTuple
 
 NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
-# A move increments a slot's generation by one. A node that inherits a slot may not know the latest
-# generation, so it jumps to the next multiple of GENERATION_JUMP, which exceeds any earlier
+# A transfer increments a slot's generation by one. A node that inherits a slot may not know the
+# latest generation, so it jumps to the next multiple of GENERATION_JUMP, which exceeds any earlier
 # owner's.
 GENERATION_JUMP = 1 << 32
 ID_BYTES = 8
@@ -53,7 +53,8 @@ class MemberRecord:
         return self.role, self.member if self.role == NODE_ROLE else self.name
 
     def to_row(self) -> list[Any]:
-        # The charter may store the weight as an int. Convert it so that all members' rows match.
+        # The cluster config may store the weight as an int. Convert it so that all members' rows
+        # match.
         where = [self.name, self.host, self.port, self.zone, float(self.weight), self.machine]
         return [self.incarnation, self.revision, self.member, self.role, *where]
 
@@ -116,7 +117,7 @@ class View:
         return held.generation if held is not None else 0
 
     def to_rows(self) -> list[Any]:
-        """Serialise the view as four lists of rows: records, slots, transfer requests, ends."""
+        """Serialise the view as four lists of rows: records, slots, transfer requests, removals."""
         return [
             [record.to_row() for _, record in sorted(self.records.items())],
             [[slot, *held] for slot, held in sorted(self.slots.items())],

@@ -29,7 +29,7 @@ from dynamo_ray.core.membership.layout import Layout, nodes_in, partners_in, wit
 CANDIDATES = 60_000
 MIN_CANDIDATES = 16
 Move = tuple[int, int, int]  # partition, copy, taker
-Candidate = tuple[int, Row]  # a giver, and its partners in some of its slots
+Candidate = tuple[int, Row]  # a source, and its partners in some of its slots
 
 
 def rebalance_slots(
@@ -45,7 +45,7 @@ def rebalance_slots(
     _fill(layout)
     while _vacate_crowded(layout):
         _fill(layout)
-    # The least surplus of a giver and deficit of a taker. One of them must be a whole slot off its
+    # The least surplus of a source and deficit of a taker. One of them must be a whole slot off its
     # share, and it takes fewer moves if both are.
     limits = (layout.unit, layout.unit), (1, layout.unit), (layout.unit, 1)
     for surplus, deficit in limits:
@@ -132,7 +132,7 @@ class _Relief:
             takers = [taker for taker in takers if self._take(taker)]
 
     def _take(self, taker: int) -> bool:
-        """Give `taker` the slots of the best candidate. Return whether it needs another turn."""
+        """Assign the best fitting slots to the node `taker`. Return whether it needs more."""
         layout = self._layout
         found = {*islice(self._near(taker), self._sample), *islice(self._any(taker), self._sample)}
         if not found:
@@ -154,7 +154,7 @@ class _Relief:
         return True
 
     def _near(self, taker: int) -> Iterator[Candidate]:
-        """Yield the candidates in partitions of the taker's closest partners."""
+        """Yield slots for a node, from partitions of the nodes with which it shares most."""
         layout, shared = self._layout, self._layout.shared[taker]
         for partner in sorted(shared, key=shared.__getitem__, reverse=True)[: len(layout.copies)]:
             for source in reversed(layout.shared[partner]):

@@ -242,7 +242,7 @@ def claim(members: Iterable[Member], partitions: int = 256, copies: int = 3) -> 
     return _first_ring(tuple(members), partitions, copies)
 
 
-@lru_cache(maxsize=8)  # every call of `placed` needs the charter's ring, which takes long
+@lru_cache(maxsize=8)  # every call of `placed` needs the cluster config's ring, which takes long
 def _first_ring(members: tuple[Member, ...], partitions: int, copies: int) -> Ring:
     nodes, paths, weights = _claimants(members, copies)
     rows = initial_layout(paths, weights, partitions, copies)

@@ -66,7 +66,7 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Return `version`, with its level if only that tells it from the release `beside`."""
+    """Return `version`, with its feature level if `beside` has the same version number."""
     is_ambiguous = version == beside[0] and level != beside[1]
     return f"{version} (level {level})" if is_ambiguous else version
 
@@ -95,7 +95,8 @@ def _sort_key(role: str, name: str) -> tuple[bool, int, str]:
 def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
     """Yield a message for each reason why it is unsafe to stop a member now.
 
-    `statuses` maps each member's name to its status report. `moving` counts the moves in progress.
+    `statuses` maps each member's name to its status report. `moving` counts the transfers in
+    progress.
     """
     down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():
@@ -110,7 +111,7 @@ def sole_blocker(
     """Return the name of the member whose failure is all that blocks a rolling restart, or "".
 
     Only the members in `waiting`, which are still to be restarted, are considered. `statuses` maps
-    names to status reports, and `moving` counts the moves in progress.
+    names to status reports, and `moving` counts the transfers in progress.
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})

@@ -1,8 +1,8 @@
-"""Computation of the current ring from the charter and a view.
+"""Computation of the current ring from the cluster config and a view.
 
-The computation starts with the charter's initial ring, applies the slots that have moved, and then
-gives the slots of each replaced node to its replacement. It is deterministic, so members with the
-same view compute the same ring.
+The computation starts with the cluster config's initial ring, applies the slots that have moved,
+and then gives the slots of each replaced node to its replacement. It is deterministic, so members
+with the same view compute the same ring.
 
 Merging views that have diverged can leave a partition with the same owner twice, or a slot whose
 owner was removed. Every member resolves such conflicts in the same way.
@@ -76,13 +76,13 @@ class Placement:
         return self._under_way(self.ring.slots_of(node))
 
     def cancellations(self, node: NodeId) -> dict[int, Slot]:
-        """Return the view entries that `node` must publish to cancel impossible moves of its slots.
+        """Return the view entries that `node` must publish to cancel its impossible transfers.
 
-        A move is impossible if its receiver already owns the partition or has left the cluster.
+        A transfer is impossible if its target already owns the partition or has left the cluster.
         """
         # Each entry keeps `node` as the owner and increments the generation, ending the request.
-        # A receiver that has promised to take a slot accepts no other slot of the partition until
-        # the generation changes, so the new entry also releases that receiver.
+        # A target that has promised to take a slot accepts no other slot of the partition until
+        # the generation changes, so the new entry also releases that target.
         return {
             slot: Slot(request.generation + 1, node)
             for slot, request in self._transfer_requests(self.ring.slots_of(node))
@@ -90,15 +90,15 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return the slots that `node` took over from replaced or removed nodes, without a move."""
+        """Return the slots that `node` got from replaced or removed nodes, without a transfer."""
         if not self.view.removals:
             return {}
         found: dict[int, Slot] = {}
         for slot in self.ring.slots_of(node):
             published, last = self.view.slots.get(slot), self._last_owner(slot)
             if node != last and not self._is_unknown(last):
-                line = self.view.generation(slot) // GENERATION_JUMP + 1
-                found[slot] = Slot(line * GENERATION_JUMP, node)
+                jumps = self.view.generation(slot) // GENERATION_JUMP + 1
+                found[slot] = Slot(jumps * GENERATION_JUMP, node)
                 assert found[slot].generation > self.view.generation(slot), "generations grow"
             elif published is not None and published.is_inherited:
                 found[slot] = published

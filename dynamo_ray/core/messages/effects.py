@@ -99,14 +99,14 @@ class Publish:
 
 @value
 class Grant:
-    """Effect: record on disk that this node must keep the data that it received in a slot move.
+    """Effect: record on disk that this node must keep the data that it received in a slot transfer.
 
     The record protects the data from cleanup until the node becomes the slot's owner. When it is
     written, the server calls `on_granted`.
     """
 
     # The server first waits until the slot's data is in the log. It does not write the record if a
-    # change of the view has cancelled the move by then (`Receiver.is_current`).
+    # change of the view has cancelled the transfer by then (`TransferTarget.is_current`).
 
     to: ReplyTo
     partition: int

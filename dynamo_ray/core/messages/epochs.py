@@ -52,7 +52,7 @@ def check_epoch(
 ) -> Refused | None:
     """Return a refusal if this node must not serve a request with this `epoch`, else None.
 
-    `owned` holds the node's partitions, and `closed` those that accept no writes during a move.
+    `owned` holds the node's partitions, and `closed` those that accept no writes during a transfer.
     """
     if epoch is None:
         return None

@@ -6,7 +6,7 @@
 
 A client subscribes at one coordinator, and a coordinator at each node. One poll serves all of a
 subscriber's watches, so an idle watch causes no work. If a poll fails or is out of order, the
-subscriber treats all its watches as ended. A notice is therefore never lost.
+subscriber treats all its watches as ended. A notification is therefore never lost.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Subscription(Generic[P]):
         return ended
 
     def reset(self) -> list[Watch]:
-        """End and return all watches, because the other end may have lost them or a notice."""
+        """End and return all watches, because the member may have lost them or a notification."""
         ended = [*(watch for watch in self._sent if watch not in self._ends), *self._adds]
         self._open, self._sent, self._adds, self._ends = set(), {}, Queue(), Queue()
         return ended
@@ -113,7 +113,7 @@ class _Subscriber:
 
 
 class Subscribers:
-    """A member's end of all subscriptions, which holds their polls and queues their notices.
+    """A member's end of all subscriptions, which holds their polls and queues their notifications.
 
     `begin` is called when a watch gets its first subscriber, and `end` when it loses the last one.
     """
@@ -147,7 +147,7 @@ class Subscribers:
             self._ready[one] = None
 
     def notify(self, watch: Watch) -> None:
-        """End a watch, with a notice to each of its subscribers."""
+        """End a watch, with a notification to each of its subscribers."""
         if (subscribers := self._by_watch.pop(watch, None)) is not None:
             for one in subscribers:
                 del one.watches[watch]

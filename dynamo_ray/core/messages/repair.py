@@ -89,7 +89,7 @@ class Enumerate:
 
 @value
 class Offer:
-    """A request with which a giver starts a move: it asks the receiver to accept the slot."""
+    """A request with which a source starts a transfer: it asks the target to accept the slot."""
 
     KIND: ClassVar[int] = 18
     partition: int
@@ -99,9 +99,9 @@ class Offer:
 
 @value
 class CommitTransfer:
-    """A giver's request that the receiver of a move fsync the slot's data and keep it.
+    """A source's request that the target of a transfer fsync the slot's data and keep it.
 
-    The receiver records this on disk and replies. Only then does the giver hand over the slot.
+    The target records this on disk and replies. Only then does the source hand over the slot.
     """
 
     KIND: ClassVar[int] = 19
@@ -113,9 +113,10 @@ class CommitTransfer:
 
 @value
 class Offered:
-    """The receiver's acceptance of a move, with a `token` that identifies this attempt.
+    """The target's acceptance of a transfer, with a `token` that identifies this attempt.
 
-    The giver must present the token to complete the move. It is invalid once the receiver restarts.
+    The source must present the token to complete the transfer. It is invalid once the target
+    restarts.
     """
 
     KIND: ClassVar[int] = 28

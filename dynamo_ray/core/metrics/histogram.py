@@ -1,7 +1,7 @@
 """Latency histograms with fixed buckets.
 
 All histograms use the same buckets, so they can be added across members. The difference of two
-readings is the histogram of the interval between them.
+samples is the histogram of the interval between them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Paginated listing of the exact keys that an owner holds, in key order.
 
 For each key, a page has the accepted ballot, the version number and the size of the value. A page
-also says whether it is complete. It is incomplete if the node is an heir, and so may be missing
-keys.
+also says whether it is complete. It is incomplete if the node is a recovering acceptor, and so may
+be missing keys.
 """
 
 # Every acknowledged write has reached a majority of the owners, so complete pages from any majority

@@ -3,7 +3,7 @@
 It refuses requests whose deadline has passed or whose epoch differs from its own. It applies the
 others to the node's data, and delays each reply until the changes are as durable as the durability
 level requires. On every tick it drives the background work: hint delivery, tombstone removal,
-anti-entropy and slot moves.
+anti-entropy and slot transfers.
 
 In this module, `now_ms` is monotonic time and `wall_ms` is wall time.
 """
@@ -231,7 +231,7 @@ class Node:
     def _on_exact(
         self, to: ReplyTo, message: ExactRequest, expires_ms: int, now_ms: int
     ) -> list[Effect]:
-        if self.exact is None:  # this also refuses slot moves that include votes
+        if self.exact is None:  # this also refuses slot transfers that include votes
             return [Reply(to, EXACT_NOT_READY)]
         if not isinstance(message, TransferRegisters):
             refusal_if_full = self.admission.exact_refusal(message)

@@ -32,7 +32,7 @@ class Contact:
             self.interrupted.discard(node)
 
     def on_tick(self, owners: Iterable[bytes], unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return the exchanges of views that the hints for `owners` wait for."""
+        """Return the view exchanges that must precede hinted handoff to `owners`."""
         self.on_interrupted(unreachable)
         due = (one for one in owners if one in self.interrupted and one not in unreachable)
         return list(map(ExchangeViews, due)) if self._is_member else []

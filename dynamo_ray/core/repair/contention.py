@@ -1,8 +1,8 @@
-"""How givers share the machines that their moves use, without talking to each other.
+"""How sources share the machines that their transfers use, without talking to each other.
 
-Each machine has time for one giver's requests, whether it sends or receives them. All givers know
-the pending moves from the view, so each can compute its own part. Moves between different machines
-thus run in parallel, whereas the nodes of one machine share its time.
+Each machine has time for one source's requests, whether it sends or receives them. All sources know
+the pending transfers from the view, so each can compute its own part. Transfers between different
+machines thus run in parallel, whereas the nodes of one machine share its time.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ GOLDEN_RATIO = 0x9E3779B1  # as a fraction of 2 ** 32
 
 
 def in_sending_order(slots: Iterable[int]) -> list[int]:
-    """Shuffle a giver's slots, so that it serves all its receivers evenly over time."""
+    """Shuffle a source's slots, so that it serves all its targets evenly over time."""
     return sorted(slots, key=lambda slot: slot * GOLDEN_RATIO % 2**32)
 
 
 def competing_sources(placement: Placement, me: bytes, unreachable: frozenset[bytes]) -> float:
-    """Return how many givers use the busiest of the machines that the moves of `me` use.
+    """Return how many sources use the busiest of the machines that the transfers of `me` use.
 
-    A giver counts fully on its own machine, and on another by the fraction of its slots that go
-    there. Moves that wait for an unreachable node do not count. The result is at least 1.
+    A source counts fully on its own machine, and on another by the fraction of its slots that go
+    there. Transfers that wait for an unreachable node do not count. The result is at least 1.
     """
     ring = placement.ring
     machines = {member.node: member.machine for member in ring.members}

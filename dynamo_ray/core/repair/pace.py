@@ -17,7 +17,7 @@ BYTES_PER_SECOND = 32 * MIB
 PAUSE_PER_CPU_S = 3.0
 MAX_PAUSE_S = 1.0
 REPAIR_SHARE = 0.25
-TRANSFER_SHARE = 1.0  # divided among the givers that use the same machine (contention.py)
+TRANSFER_SHARE = 1.0  # divided among the sources that use the same machine (contention.py)
 NEVER = -(1 << 62)
 
 

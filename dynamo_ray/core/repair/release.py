@@ -1,12 +1,13 @@
-"""The last step of a slot move: the giver keeps its copy until the receiver has taken over.
+"""The last step of a slot transfer: the source keeps its copy until the target has taken over.
 
-The receiver may be lost, or lose its disk, after it has sealed the move. The giver's copy can then
-be the only one. So once the new owner is published, the giver repeats the `CommitTransfer`. The
-receiver confirms it only if it knows of the change, and has not restarted since it stored the data.
+The target may be lost, or lose its disk, after it has committed the transfer. The source's copy can
+then be the only one. So once the new owner is published, the source repeats the `CommitTransfer`.
+The target confirms it only if it knows of the change, and has not restarted since it stored the
+data.
 
-With that confirmation the giver deletes its copy (receive.py). If the receiver cannot confirm, or
-has left the cluster, the giver delivers the copy to the partition's owners as hints instead.
-See the rule sealed-handover in docs/internals/invariants.md.
+With that confirmation the source deletes its copy (transfer_target.py). If the target cannot
+confirm, or has left the cluster, the source delivers the copy to the partition's owners as hints
+instead. See the rule sealed-handover in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Takeover of a dead node's slots by the node that replaces it.
+"""How a replacement node becomes the owner of a dead node's slots.
 
 Another node may also believe that it owns such a slot, for example because the slot was moved to it
 just before the old node died. To be sure that it is the only owner, the replacement takes two

@@ -5,7 +5,7 @@ keys in the buckets that differ. It fetches the peer's states of the differing k
 own. Both sides merge, so it does not matter which copy is newer.
 
 A node runs one comparison at a time, rate-limited and in the order that repair/rounds.py chooses. A
-slot move uses the same protocol to copy its data, except that the giver only sends states.
+slot transfer uses the same protocol to copy its data, except that the source only sends states.
 """
 
 # An old state that arrives after the key's tombstone was removed would resurrect the key. To

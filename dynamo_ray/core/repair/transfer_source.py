@@ -1,14 +1,14 @@
-"""The giver's side of a slot move, which runs while both nodes keep serving requests.
+"""The source's side of a slot transfer, which runs while both nodes keep serving requests.
 
-A move has five steps:
+A transfer has five steps:
 
-    1. The giver copies the slot's data to the receiver until little is left.
+    1. The source copies the slot's data to the target until little is left.
     2. It refuses writes to the partition for a few tenths of a second, and sends the rest. The code
        calls this *closing* the partition. Other owners and stand-ins accept the writes meanwhile.
-    3. The receiver fsyncs the data, and records on disk that it must not delete that data. The code
-       calls this *sealing* the move.
-    4. The giver publishes the receiver as the slot's new owner in the view.
-    5. The giver keeps its copy until the receiver confirms that it has taken over (release.py).
+    3. The target fsyncs the data, and records on disk that it must not delete that data. The code
+       calls this *committing* the transfer.
+    4. The source publishes the target as the slot's new owner in the view.
+    5. The source keeps its copy until the target confirms that it has taken over (release.py).
 
 See the rule sealed-handover in docs/internals/invariants.md.
 """
@@ -42,7 +42,7 @@ from dynamo_ray.core.settings import Settings
 
 MAX_LAG_KEYS = 100  # few enough keys to hash and send while writes are blocked
 MAX_CLOSED_MS = 3000
-SILENCE_MS = 1000  # a receiver that replied within this time cannot have restarted since
+SILENCE_MS = 1000  # a target that replied within this time cannot have restarted since
 
 
 class Step(Enum):
@@ -65,7 +65,7 @@ COMMITTED_STEPS = Step.COMMITTED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The giver's state machine for the move of one slot."""
+    """The source's state machine for the transfer of one slot."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class SlotTransfer:
         self.votes = votes
         self.step = Step.OFFERING
         self.is_queued = True
-        """Whether the copying of data waits for an earlier move of this giver."""
+        """Whether the copying of data waits for an earlier transfer of this source."""
         self.is_unthrottled = False
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
@@ -105,11 +105,12 @@ class SlotTransfer:
         return self._closed_at is not None
 
     def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
-        """Return whether to abort the move, because the receiver is unreachable or too slow.
+        """Return whether to abort the transfer, because the target is unreachable or too slow.
 
-        Too slow means that the move has blocked writes to the partition for over `MAX_CLOSED_MS`.
+        Too slow means that the transfer has blocked writes to the partition for over
+        `MAX_CLOSED_MS`.
         """
-        if self.step in COMMITTED_STEPS:  # a move that the receiver has sealed is never aborted
+        if self.step in COMMITTED_STEPS:  # a committed transfer is never aborted
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > MAX_CLOSED_MS
         return is_late or self.request.target in unreachable
@@ -123,7 +124,7 @@ class SlotTransfer:
         self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
             return self.advance(now_ms)
-        # The receiver may have restarted or forgotten the offer, and only a request reveals that.
+        # The target may have restarted or forgotten the offer, and only a request reveals that.
         return self.offer() if self.votes is None else self._send_votes(self.votes)
 
     def advance(self, now_ms: int) -> list[Effect]:
@@ -230,20 +231,20 @@ class SlotTransfer:
 
 
 MAX_BATCH_SLOTS = 16
-"""The maximum number of slots whose moves are completed in one batch."""
+"""The maximum number of slots whose transfers are completed in one batch."""
 MANY_PARTITIONS = 1024
 MAX_BATCH_SMALL_SLOTS = 32
 """The same in a ring of MANY_PARTITIONS or more, whose slots hold less data."""
 MAX_BEGUN_SMALL_SLOTS = 3
-"""How many moves in such a ring may have begun while the first of them is being copied.
+"""How many transfers in such a ring may have begun while the first of them is being copied.
 
-A move begins with two round trips and an fsync, which take as long as copying a small slot.
+A transfer begins with two round trips and an fsync, which take as long as copying a small slot.
 """
 MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 RETRY_MS = 1000
 EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles up to RETRY_MS.
-MAX_COMMITTED_MS = 300  # how long a sealed slot waits for others
+MAX_COMMITTED_MS = 300  # how long a committed slot waits for others
 
 
 class TransferSource:
@@ -301,7 +302,7 @@ class TransferSource:
         self._taken_back = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
         self._release.on_placement(placement)
-        # Inherited partitions came without a move, so their data may be incomplete.
+        # Inherited partitions came without a transfer, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
         for transfer in list(self._transfers.values()):
             if (
@@ -372,7 +373,7 @@ class TransferSource:
                 return out + self._retry_soon(transfer.slot)
             return out  # continue at the next tick, so that requests cannot loop
         if out and not isinstance(request, Merge):
-            return out  # the move has sent its next request, and the batch is as it was
+            return out  # the transfer has sent its next request, and the batch is as it was
         return out + self._advance()
 
     def _retry_soon(self, slot: int) -> list[Effect]:
@@ -427,7 +428,7 @@ class TransferSource:
     def _may_begin_another(self) -> bool:
         copying = [one.partition for one in self._transfers.values() if one.is_copying]
         are_small = all(len(self._replica.maps[partition]) <= PAGE_KEYS for partition in copying)
-        # A giver that pauses half of the time can begin its next move during a pause.
+        # A source that pauses half of the time can begin its next transfer during a pause.
         return are_small and len(copying) < (self._begun_slots if self._share > 0.5 else 1)
 
     def _schedule_wake(self) -> list[Effect]:
@@ -465,7 +466,7 @@ class TransferSource:
         return []
 
     def _may_offer(self, slot: int, request: TransferRequest) -> bool:
-        # Never give away a doubted partition: the receiver would treat it as complete.
+        # Never give away a doubted partition: the target would treat it as complete.
         is_doubted = slot // self._copies in self._replica.doubted
         is_whole = slot not in self._inheriting.slots and not is_doubted
         is_due = self._retry_at_ms.get(slot, 0) <= self._now_ms
@@ -497,7 +498,7 @@ class TransferSource:
             self._acceptor.closed = self.closed
 
     def _end_transfer(self, transfer: SlotTransfer) -> None:
-        """Discard a finished or aborted move. Late replies to its requests are ignored."""
+        """Discard a finished or aborted transfer. Late replies to its requests are ignored."""
         del self._transfers[transfer.slot]
         if transfer.votes is not None:
             transfer.votes.end()
@@ -522,7 +523,8 @@ class TransferSource:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _committed(self) -> list[SlotTransfer]:
-        # Return the sealed moves once their whole batch is sealed, or one has waited too long.
+        # Return the committed transfers once their whole batch is committed, or one has waited too
+        # long.
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         committed = [transfer for transfer in closed if transfer.step is Step.COMMITTED]
         waits = any(transfer.step not in COMMITTED_STEPS for transfer in closed)

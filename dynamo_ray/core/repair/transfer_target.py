@@ -1,16 +1,16 @@
-"""The receiver's side of a slot move, and the cleanup of partitions that a node does not own.
+"""The target's side of a slot transfer, and the cleanup of partitions that a node does not own.
 
-When the giver has sent all data of a slot, the receiver fsyncs it and records on disk that it must
+When the source has sent all data of a slot, the target fsyncs it and records on disk that it must
 keep that data. Without this record (a *grant*), the cleanup could delete the data before the
-receiver learns that it owns the slot. See the rule sealed-handover in docs/internals/invariants.md.
+target learns that it owns the slot. See the rule sealed-handover in docs/internals/invariants.md.
 
-The cleanup handles a few keys per tick. If the node gave the partition away and the receiver has
-confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed move, it
-may hold the only copies, so it first delivers them to the owners by hinted handoff.
+The cleanup handles a few keys per tick. If the node gave the partition away and the target has
+confirmed that (release.py), it simply deletes them. Otherwise, for example after a failed transfer,
+it may hold the only copies, so it first delivers them to the owners by hinted handoff.
 """
 
-# A grant holds, even across restarts, until the slot's generation changes. Until then the receiver
-# accepts no other slot of that partition. A receiver that has restarted since the `Offer` may have
+# A grant holds, even across restarts, until the slot's generation changes. Until then the target
+# accepts no other slot of that partition. A target that has restarted since the `Offer` may have
 # lost data, so it refuses the `CommitTransfer`. A removed or replaced node deletes nothing.
 
 from __future__ import annotations
@@ -57,11 +57,9 @@ class TransferSession:
 class TransferTarget:
     def __init__(self, replica: Replica, granted: Mapping[int, tuple[int, int]]) -> None:
         self._replica = replica
-        self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
+        self._granted = dict(granted)  # partition -> (slot, generation) promised to a source
         self._sessions: dict[int, TransferSession] = {}
-        self._committed: dict[
-            int, bytes
-        ] = {}  # partition -> token of the last move sealed in this run
+        self._committed: dict[int, bytes] = {}  # partition -> token of the last commit in this run
         self._placement: Placement | None = None
         self._tokens = 0
         self._now_ms = 0
@@ -73,7 +71,7 @@ class TransferTarget:
             slots, copies = placement.inherited(self._replica.node), placement.ring.copies
             inherited = {slot // copies for slot in slots}
             for partition, (slot, generation) in list(self._granted.items()):
-                # If this node inherited the partition instead, the giver may have accepted more
+                # If this node inherited the partition instead, the source may have accepted more
                 # writes since the promise. The partition is then rebuilt from the other owners.
                 if view.generation(slot) >= generation or partition in inherited:
                     del self._granted[partition]
@@ -89,7 +87,7 @@ class TransferTarget:
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def must_keep(self, partition: int) -> bool:
-        """Return whether this node must keep its data of `partition`, as an owner or a receiver."""
+        """Return whether this node must keep its data of `partition`, as an owner or a target."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
@@ -98,9 +96,9 @@ class TransferTarget:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return the (slot, generation) that this node is receiving in the move with id `token`.
+        """Return the (slot, generation) that this node is receiving in the transfer `token`.
 
-        Return None if no such move of `partition` is in progress.
+        Return None if no such transfer of `partition` is in progress.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:
@@ -119,7 +117,7 @@ class TransferTarget:
         return [Reply(to, Offered(token))]
 
     def on_commit(self, to: ReplyTo, message: CommitTransfer) -> list[Effect]:
-        if self._is_complete(message):  # the giver asks whether it may delete its copy
+        if self._is_complete(message):  # the source asks whether it may delete its copy
             return [Reply(to, TransferCommitted())]
         session = self._sessions.get(message.partition)
         if session is None or session.token != message.token:
@@ -218,7 +216,7 @@ class TransferTarget:
             self._keep_for_owners(partition, key, state, changes)
 
     def _was_given_away(self, partition: int) -> bool:
-        # If the receiver has been replaced since, its copies may be lost.
+        # If the target has been replaced since, its copies may be lost.
         to, placement = self._replica.transferred_to.get(partition), self._placement
         return to is not None and placement is not None and not placement.view.removals.get(to)
 

@@ -1,8 +1,8 @@
 """Allocation of the dot for each version that a node mints, so that no dot is used twice.
 
-A dot is a writer id, `node#incarnation.life`, plus a counter. A node that deletes its copy of a key
-also forgets the key's counter. So its next mint for that key takes a new life number, which makes a
-new writer id, and counts from 1. See the rule new-lives in docs/internals/invariants.md.
+A dot is a writer id, `node#incarnation.key_epoch`, plus a counter. A node that deletes its copy of
+a key also forgets the key's counter. So its next mint for that key takes a new key epoch, which
+makes a new writer id, and counts from 1. See the rule new-lives in docs/internals/invariants.md.
 """
 
 # If a dot were minted twice, any clock that covers the first version would make the second one
@@ -23,10 +23,10 @@ class DotAllocator:
         self.prefix = b""
         """The first bytes of every writer id of this incarnation: node and incarnation."""
         self.begun = False
-        # The last life number. It is in an array so that the fast path can increment it too.
+        # The last key epoch. It is in an array so that the fast path can increment it too.
         self.last = array("Q", [0])
         self.ended: set[bytes] = set()
-        """The keys for which the next mint must start a new life, although they are held."""
+        """The keys for which the next mint must start a new key epoch, although they are held."""
 
     def begin(self, incarnation: bytes) -> None:
         """Start minting under `incarnation`, an id that must be new and already fsynced."""
@@ -67,7 +67,7 @@ class DotAllocator:
 
     def on_minted(self, key: bytes, dot: Dot, after: bytes, with_context: bool) -> None:
         assert dot.counter > 0 and dot.writer.startswith(self.prefix)
-        # The put's context may contain a later life of this node, which must not be resumed.
+        # The put's context may contain a later key epoch of this node, which must not be resumed.
         newest = own_dot(after, self.prefix) if with_context else dot
         if newest is not None and newest.writer != dot.writer:
             self.ended.add(key)

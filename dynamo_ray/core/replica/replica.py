@@ -94,8 +94,8 @@ class Replica:
         self.maps = maps
         self.owned = owned
         self.doubted: frozenset[int] = frozenset()
-        # The partitions that were given away: those whose receiver has yet to confirm the move,
-        # and the others with their receivers (rule sealed-handover).
+        # The partitions that were given away: those whose target has yet to confirm the transfer,
+        # and the others with their targets (rule sealed-handover).
         self.unconfirmed: set[int] = set()
         self.transferred_to: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)

@@ -42,7 +42,7 @@ class EpochMismatch:
 class RequestPage:
     node: bytes
     after: bytes
-    epoch: bytes | None = None  # None for a sweep's requests to stand-ins
+    epoch: bytes | None = None  # None for a scan's requests to stand-ins
 
 
 @value

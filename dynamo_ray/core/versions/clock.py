@@ -27,7 +27,7 @@ WRITER_BYTES = NODE_BYTES + INCARNATION_BYTES + KEY_EPOCH_BYTES
 
 
 class Dot(NamedTuple):
-    """A write event: `writer` (30 bytes: node, incarnation, life) and its `counter` (>= 1)."""
+    """A write event: `writer` (30 bytes: node, incarnation, key epoch) and its `counter` (>= 1)."""
 
     writer: bytes
     counter: int

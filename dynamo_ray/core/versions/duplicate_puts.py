@@ -144,7 +144,7 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def normalize_marks(state: bytes) -> bytes:
-    """Return a freshly merged `state` with the marks in its clock cleaned up.
+    """Return a freshly merged `state` without needless duplicate-put markers in its clock.
 
     Marks record puts that may have been minted twice. The cleanup limits their number, and ensures
     that they do not hide all of the key's versions from reads.

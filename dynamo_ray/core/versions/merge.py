@@ -6,7 +6,7 @@ docs/internals/invariants.md.
 
 A retried put may be minted at two nodes, which gives it two versions. If one of them has been
 overwritten, the merge marks the put in the clock, so that reads do not return the other one either
-(versions/repeats.py).
+(versions/duplicate_puts.py).
 """
 
 # Invariants: merge is commutative and idempotent, and associative except for marks. The shortcuts

@@ -105,7 +105,7 @@ class Driver:
         self.take(self.at.on_request(to, message, self.now + 2.0, self.now, WALL, client))
 
     def ring(self, which: int) -> None:
-        """Move a slot to another node. At first only the giver knows the new ring."""
+        """Move a slot to another node. At first only the source knows the new ring."""
         before, key, copy = self.rings[-1], MATES[which // 3 % len(MATES)], which % 3
         self.rings.append(_with_move(before, key, copy, which))
         self.learn(before.owners(partition_of(key, 16))[copy], len(self.rings) - 1)

@@ -102,7 +102,7 @@ def test_sequential_requests_do_not_change_the_limit(took_s: float) -> None:
 
 
 @pytest.mark.parametrize("busy", [0, 1000, TARGET_QUEUED // 2 - 2])
-def test_work_within_the_light_room_does_not_adapt_the_limit(busy: int) -> None:
+def test_light_load_does_not_change_the_concurrency_limit(busy: int) -> None:
     for beyond, adapts in ((0, False), (1, True)):
         limit = ConcurrencyLimit()
         limit.begin(busy)
@@ -112,7 +112,7 @@ def test_work_within_the_light_room_does_not_adapt_the_limit(busy: int) -> None:
         assert bool(limit._throughput) == adapts
 
 
-def test_totals_of_equal_latencies_have_the_effect_of_single_answers() -> None:
+def test_latencies_reported_in_bulk_give_the_same_average_as_single_ones() -> None:
     singly, together = ConcurrencyLimit(), ConcurrencyLimit()
     for _ in range(5):
         singly.begin(KEY_COST)
@@ -122,7 +122,7 @@ def test_totals_of_equal_latencies_have_the_effect_of_single_answers() -> None:
     assert (together._min_rtt_s, together.size) == (singly._min_rtt_s, singly.size)
 
 
-def test_request_that_ends_because_its_coordinator_closes_is_no_sample() -> None:
+def test_request_ended_by_shutdown_is_not_a_latency_sample() -> None:
     limit = ConcurrencyLimit()
     limit.begin(1000)
     limit.on_answer(1000, False, float("inf"))

@@ -540,7 +540,7 @@ def test_put_in_progress_ends_unknown_if_quorum_becomes_unreachable() -> None:
 
 
 def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
-    """Return both mints of a two-key put: one is slow, the other is refused after a slot move."""
+    """Return both mints of a two-key put: one is slow, the other is refused after a transfer."""
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
     assert second.node == OWNERS[1]

@@ -93,14 +93,14 @@ def test_exact_write_moves_to_next_owner_if_first_did_not_start_it(reply: Any) -
     assert at.requests.on_failure(1, False, 0.1, WALL) == [to_node(B, 2, again=False)]
 
 
-def test_exact_write_is_retried_with_again_flag_after_lost_owner() -> None:
+def test_exact_write_is_retried_with_retry_flag_after_lost_owner() -> None:
     at = Coordinating()
     assert at.requests.on_failure(1, True, 0.1, WALL) == [to_node(B, 2, again=True)]
     at = Coordinating()
     assert at.reply(1, failed(Code.UNKNOWN)) == [to_node(B, 2, again=True)]
 
 
-def test_unrecorded_refusal_waits_for_the_answer_of_the_other_owner() -> None:
+def test_failed_condition_is_not_final_while_a_retry_is_in_flight() -> None:
     """A's refusal is not final, because the retry at B may still apply the write."""
     at = Coordinating()
     asked = at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
@@ -116,14 +116,14 @@ def test_success_is_final_even_if_reported_by_a_suspected_owner() -> None:
     assert at.reply(2, REFUSED) == []
 
 
-def test_recorded_refusal_is_final() -> None:
+def test_failed_condition_that_the_owners_stored_is_final() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
     expected = to_client(outcomes=[Outcome.REFUSED], versions=[4], values=[b"there"], clock=7)
     assert at.reply(2, REFUSED) == expected
 
 
-def test_unrecorded_refusal_is_final_once_no_other_attempt_is_open() -> None:
+def test_failed_condition_is_final_once_no_retry_is_in_flight() -> None:
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(2, CLOSED) == [to_node(C, 3, again=True)]
@@ -132,7 +132,7 @@ def test_unrecorded_refusal_is_final_once_no_other_attempt_is_open() -> None:
     assert at.reply(1, REFUSED) == expected
 
 
-def test_again_flag_of_the_client_is_passed_on_to_the_owner() -> None:
+def test_retry_flag_of_the_client_is_passed_on_to_the_owner() -> None:
     at = Coordinating(put_of(KEY, again=True))
     assert at.begun == [to_node(A, 1, again=True, at=0)]
 
@@ -210,7 +210,7 @@ def test_exact_write_is_not_retried_near_its_deadline() -> None:
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)
 
 
-def test_forgotten_id_ends_expired_if_sent_once_and_otherwise_unknown() -> None:
+def test_too_old_operation_id_fails_if_sent_once_and_is_unknown_if_retried() -> None:
     at = Coordinating()
     (answer,) = at.reply(1, failed(Code.EXPIRED, 0, 0))
     assert answer.message.failures == (Failure(0, Code.EXPIRED, 0, 0),)

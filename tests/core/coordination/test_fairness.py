@@ -61,7 +61,7 @@ def test_clients_get_equal_shares_by_weight_not_by_request_count() -> None:
         assert abs(begun["small"] - begun["large"]) <= heavy["large"] + 2 * QUANTUM
 
 
-def test_heavy_requests_are_charged_though_queue_empties_between() -> None:
+def test_large_requests_use_up_credit_even_if_sent_one_at_a_time() -> None:
     at, begun = FairQueue(), Counter[str]()
     for _ in range(5000):
         ask(at, "small", "small")
@@ -76,7 +76,7 @@ def test_heavy_requests_are_charged_though_queue_empties_between() -> None:
     assert begun["large"] <= begun["small"] + 1024 * 1024 + 2 * QUANTUM
 
 
-def test_a_long_request_lets_others_in_between_its_groups() -> None:
+def test_large_batch_is_interleaved_with_requests_of_other_clients() -> None:
     at = FairQueue()
     long = ask(at, "long", "long")
     ask(at, "other", "other")
@@ -87,7 +87,7 @@ def test_a_long_request_lets_others_in_between_its_groups() -> None:
     assert order == ["long", "other", "long", "long"] and at.next() is long
 
 
-def test_charges_are_forgotten_once_no_request_waits() -> None:
+def test_fair_queue_resets_credits_once_it_is_empty() -> None:
     at = FairQueue()
     ask(at, "busy")
     turns(at, 100 * QUANTUM)
@@ -96,7 +96,7 @@ def test_charges_are_forgotten_once_no_request_waits() -> None:
     assert turns(at, QUANTUM) == ["busy", "other"]
 
 
-def test_small_request_of_client_with_little_in_flight_is_light() -> None:
+def test_small_request_of_a_nearly_idle_client_may_skip_the_queue() -> None:
     at = FairQueue()
     few, many = [b"k"] * (LIGHT_BYTES // KEY_COST), [b"k"] * (LIGHT_BYTES // KEY_COST + 1)
     assert at.is_light(QueuedRequest("a", "", ClientGet(few), 9.0))

@@ -218,7 +218,7 @@ def test_answered_put_closes_when_the_second_minter_fails() -> None:
     assert put.on_failure(B, True, AGAIN) == [] and put.closed
 
 
-def test_mint_refused_by_an_old_release_is_resent_without_again_flag() -> None:
+def test_mint_refused_by_an_old_release_is_resent_without_retry_flag() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
@@ -375,7 +375,7 @@ def test_owner_that_falls_silent_and_then_fails_gets_one_stand_in() -> None:
     assert put.on_failure(B, True, MERGE) == []
 
 
-def test_put_that_no_silent_minter_began_ends_as_overloaded() -> None:
+def test_put_that_expires_unstarted_at_suspected_nodes_ends_as_overloaded() -> None:
     put = new_put(spares=())
     put.start()
     assert put.on_suspected(A) == [Send(B, AGAIN)]

@@ -59,12 +59,12 @@ def test_write_and_get_without_a_healthy_majority_go_to_a_proposer() -> None:
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
 
 
-def test_get_beside_a_write_goes_to_a_proposer() -> None:
+def test_get_in_a_batch_with_a_write_goes_to_a_proposer() -> None:
     both = replace(put_of(KEY, KEY), kinds=[Kind.GET, Kind.PUT])
     assert [type(one.message) for one in begin(both)[1]] == [Operate]
 
 
-def test_only_a_majority_of_equal_readings_is_an_answer() -> None:
+def test_quorum_read_needs_a_majority_of_equal_replies() -> None:
     assert outcome(fetched()) == []
     assert outcome(fetched(), fetched(), fetched(b"x")) == to_client(
         versions=[5], values=[b"value"]
@@ -101,7 +101,7 @@ def test_remaining_lifetime_follows_from_the_greatest_age() -> None:
     ],
     ids=["different ballots", "no readings", "expired", "refused", "malformed"],
 )
-def test_any_other_outcome_is_left_to_a_proposer_once(replies: list[Any]) -> None:
+def test_failed_quorum_read_falls_back_to_paxos_once(replies: list[Any]) -> None:
     assert outcome(*replies) == TO_PROPOSER
 
 

@@ -116,7 +116,7 @@ def test_speculative_mints_stay_within_their_share(wanted: list[bool]) -> None:
     assert speculation.has_budget or spent >= BURST
 
 
-def test_quick_patience_follows_pings_without_samples_and_after_a_slow_ping() -> None:
+def test_hedging_delay_follows_ping_times_without_samples_or_after_a_slow_ping() -> None:
     speculation = Speculation()
     speculation.is_quick = True
     speculation.on_round_trip(b"node", 0.001)
@@ -126,7 +126,7 @@ def test_quick_patience_follows_pings_without_samples_and_after_a_slow_ping() ->
     assert speculation.patience_s(b"node") == (0.12, 0.18)
 
 
-def test_slow_node_that_gets_no_more_writes_is_forgiven() -> None:
+def test_node_stops_counting_as_slow_after_a_while_without_writes() -> None:
     speculation = Speculation()
     speculation.on_mint(1, b"node", 0.0)
     assert speculation.late(speculation.wakes_at(), lambda node: 1.0) == [1]

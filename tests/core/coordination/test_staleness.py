@@ -71,7 +71,7 @@ def test_late_copy_is_missed_by_reads_until_it_arrives() -> None:
     assert all(age < 0 for age in (*found[1, 2], *found[3, 1]))
 
 
-def test_lags_fall_as_fewer_reads_miss_the_copy() -> None:
+def test_estimated_replication_lag_follows_the_rate_of_stale_reads() -> None:
     """Ten reads are sampled at each delay. A miss rate that rises again is averaged out."""
     missed = {10.0: 10, 20.0: 4, 30.0: 6, 40.0: 0}
     samples = [(at, turn < count) for at, count in missed.items() for turn in range(10)]

@@ -1,7 +1,7 @@
 """Deliberate bugs, each of which disables one safety rule of the exact-key state machines.
 
-Each bug is a function that takes pytest's monkeypatch. test_stories.py and test_world.py show what
-goes wrong with it.
+Each bug is a function that takes pytest's monkeypatch. test_safety_rules.py and test_world.py show
+what goes wrong with it.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def _(patch: Any) -> None:
     patch.setattr(Registers, "reply", lambda self, to, message, shown: [Reply(to, message)])
 
 
-@breaks("whoever may have forgotten votes begins a new line")
+@breaks("an acceptor that may have lost votes recovers them first")
 def _(patch: Any) -> None:
     def begin(before: Any, self: Any, placement: Any, unsure: Any = (), is_new: Any = False) -> Any:
         return before(self, placement, (), is_new)
@@ -87,7 +87,7 @@ def _(patch: Any) -> None:
     around(patch, ExactOwner, "begin", begin)
 
 
-@breaks("an heir copies N - Q + 1 owners before it votes")
+@breaks("a recovering acceptor copies N - Q + 1 owners before it votes")
 def _(patch: Any) -> None:
     patch.setattr(VoteRecovery, "needed", 1)
 
@@ -102,14 +102,14 @@ def _(patch: Any) -> None:
     around(patch, VoteRecovery, "on_recover_registers", on_recover_registers)
 
 
-@breaks("an heir begins a new line")
+@breaks("a recovering acceptor takes a new id")
 def _(patch: Any) -> None:
     patch.setattr(
         acceptor_recovery, "with_new_acceptor_id", lambda acceptor_ids, copy, id_: acceptor_ids
     )
 
 
-@breaks("no two heirs begin the same line")
+@breaks("no two recovering acceptors take the same id")
 def _(patch: Any) -> None:
     around(
         patch,
@@ -119,7 +119,7 @@ def _(patch: Any) -> None:
     )
 
 
-@breaks("votes count only among those who know the same lines")
+@breaks("votes count only under the same acceptor ids")
 def _(patch: Any) -> None:
     def on_vote(before: Any, self: Any, to: Any, message: Any, now_ms: int) -> Any:
         acceptor_ids = [self.meta(partition).acceptor_ids for partition in message.partitions]
@@ -129,12 +129,12 @@ def _(patch: Any) -> None:
     patch.setattr(acceptor, "has_acceptor_ids", lambda ballot, acceptor_ids: True)
 
 
-@breaks("an owner notes the heir's line on disk before it shows it anything")
+@breaks("an owner fsyncs a new acceptor id before it sends registers")
 def _(patch: Any) -> None:
     patch.setattr(Registers, "reply_after_all", lambda self, to, message: [Reply(to, message)])
 
 
-@breaks("what a giver knows of lines goes with the slot")
+@breaks("acceptor ids are transferred with the slot")
 def _(patch: Any) -> None:
     def on_transfer_registers(before: Any, *given: Any) -> Any:
         with patch.context() as within:
@@ -144,7 +144,7 @@ def _(patch: Any) -> None:
     around(patch, owner, "on_transfer_registers", on_transfer_registers)
 
 
-@breaks("a giver gives no votes while the last of them are copied")
+@breaks("a source stops voting before it sends the last registers")
 def _(patch: Any) -> None:
     def votes_for(before: Any, self: Any, partition: int) -> bool:
         closed, self.closed = self.closed, frozenset()
@@ -156,7 +156,7 @@ def _(patch: Any) -> None:
     around(patch, Acceptor, "votes_for", votes_for)
 
 
-@breaks("a receiver drops what it had of the partition")
+@breaks("a target drops its old registers of the partition")
 def _(patch: Any) -> None:
     def on_transfer_registers(before: Any, votes: Any, to: Any, page: Any, *rest: Any) -> Any:
         return before(votes, to, replace(page, first=False), *rest)
@@ -180,7 +180,7 @@ def _(patch: Any) -> None:
     around(patch, Proposer, "_on_quorum", on_quorum)
 
 
-@breaks("a content has the ids of what made it")
+@breaks("a key stores the ids of its recent writes")
 def _(patch: Any) -> None:
     patch.setattr(content, "_with_result", lambda changed, id_, answer: changed)
 
@@ -190,7 +190,7 @@ def _(patch: Any) -> None:
     around(patch, proposer, "pruned", lambda tidy, *given: tidy(*given)._replace(forgotten=NO_ID))
 
 
-@breaks("what its client has ended is not done again")
+@breaks("an operation that its client has finished is not applied again")
 def _(patch: Any) -> None:
     patch.setattr(content, "_settled_ms", lambda done, id_: 0)
 
@@ -209,21 +209,21 @@ def _(patch: Any) -> None:
     patch.setattr(Remover, "_owners_to_forget", 2)
 
 
-@breaks("what is forgotten leaves its promise behind")
+@breaks("the GC watermark keeps the promise of a removed key")
 def _(patch: Any) -> None:
     patch.setattr(
         acceptor, "Watermark", lambda promised, id_, version: Watermark(NO_BALLOT, id_, version)
     )
 
 
-@breaks("what is forgotten leaves its ids behind")
+@breaks("the GC watermark keeps the operation ids of a removed key")
 def _(patch: Any) -> None:
     patch.setattr(
         acceptor, "Watermark", lambda promised, id_, version: Watermark(promised, NO_ID, version)
     )
 
 
-@breaks("what is forgotten leaves its version behind")
+@breaks("the GC watermark keeps the version of a removed key")
 def _(patch: Any) -> None:
     patch.setattr(acceptor, "Watermark", lambda promised, id_, version: Watermark(promised, id_, 0))
 
@@ -233,7 +233,7 @@ def _(patch: Any) -> None:
     patch.setattr(PartitionMeta, "given", lambda self, me, slots: self)
 
 
-@breaks("who lacks votes hands over none")
+@breaks("a source that lacks votes transfers no right to vote")
 def _(patch: Any) -> None:
     def on_transfer_registers(before: Any, *given: Any) -> Any:
         with patch.context() as within:
@@ -248,7 +248,7 @@ def _(patch: Any) -> None:
     around(patch, acceptor, "lifetime_of", lambda before, held: (before(held)[0], NO_ID))
 
 
-@breaks("an heir never begins again with a line in which it voted")
+@breaks("a second recovery takes another acceptor id")
 def _(patch: Any) -> None:
     class Sticky(dict[Any, Any]):
         def pop(self, key: Any, default: Any = None) -> Any:

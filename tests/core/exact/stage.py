@@ -36,7 +36,7 @@ class Stage(World):
 
     def __init__(self, n: int = 3, partitions: int = 1) -> None:
         super().__init__(1, n, tells=True, faults=0)
-        self.events, self.story = [], []
+        self.events, self.event_log = [], []
         self.loss, self.slow, self.disk_ms, self.patience = 0, 0, 0.1, 10_000
         self.talks = 1
         self.checks_epochs, self.keys, self.history = False, [b"k"], {b"k": []}
@@ -89,8 +89,8 @@ class Stage(World):
         """Run events for `for_ms` of virtual time, or until the current operation is answered."""
         until = self.now + for_ms
         while self.events and self.events[0][0] <= until and not self.caller.is_done:
-            self.now, _, process, life, what, args = heapq.heappop(self.events)
-            if process is None or (process.is_up and life in (None, process.life)):
+            self.now, _, process, starts, what, args = heapq.heappop(self.events)
+            if process is None or (process.is_up and starts in (None, process.starts)):
                 what(*args)
         if not self.caller.is_done:
             self.now = until
@@ -198,5 +198,5 @@ def is_accept(source: Any, target: Any, message: Any) -> bool:
 
 
 def is_last_page(source: Any, target: Any, message: Any) -> bool:
-    """Return whether the message is the last page of votes in a slot move."""
+    """Return whether the message is the last page of votes in a slot transfer."""
     return isinstance(message, TransferRegisters) and bool(message.meta)

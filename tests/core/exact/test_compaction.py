@@ -173,14 +173,16 @@ def a_majority_clears_the_cutoff(patch) -> None:
     ],
     ids=lambda one: one.__name__,
 )
-def test_scenario_ends_right_only_with_its_rule(scenario, bug, stage, monkeypatch) -> None:
+def test_compaction_scenario_fails_if_its_safety_rule_is_disabled(
+    scenario, bug, stage, monkeypatch
+) -> None:
     assert scenario(stage)
     assert stage.judged() == ""
     bug(monkeypatch)
     assert not scenario(Stage())
 
 
-def test_returning_owner_is_cleaned_and_the_cutoff_ends(stage) -> None:
+def test_returning_owner_drops_values_that_were_deleted_while_it_was_down(stage) -> None:
     compact_without_n2(stage)
     stage.only()
     stage.go(LONG_MS)
@@ -232,7 +234,7 @@ def test_owner_whose_disk_fails_is_left_out(stage) -> None:
     assert {0, 1}.isdisjoint(holders(stage)) and cutoffs(stage) == [0, 1]
 
 
-def test_clearing_a_cutoff_is_tried_less_and_less(stage, monkeypatch) -> None:
+def test_failing_compactions_are_retried_with_growing_pauses(stage, monkeypatch) -> None:
     compact_without_n2(stage)  # n2 counts as reachable, but never answers
     begun = []
     around(monkeypatch, Compactor, "begin", lambda begin, *args: begun.append(1) or begin(*args))
@@ -303,7 +305,7 @@ class Outages(World):
         if node := self.one_that_runs():
             self.stop(node, 0, self.rng.uniform(1500, 5000))
             if down and len(down) >= self.copies // 2:
-                self.start_again(down[0], down[0].life)
+                self.start_again(down[0], down[0].starts)
 
     def ask(self, source, node, message, *more) -> None:
         if isinstance(message, SetCutoff):
@@ -312,7 +314,7 @@ class Outages(World):
 
 
 @pytest.mark.parametrize("n", [3, 5])
-def test_histories_with_long_outages_are_linearizable(n: int, seeds: range) -> None:
+def test_hilogs_with_long_outages_are_linearizable(n: int, seeds: range) -> None:
     count: Counter[str] = Counter()
     for seed in range(max(40, len(seeds) // 4)):
         world = Outages(seed, n)
@@ -322,6 +324,6 @@ def test_histories_with_long_outages_are_linearizable(n: int, seeds: range) -> N
 
 
 @pytest.mark.parametrize("bug", [votes_ignore_the_cutoff, a_majority_clears_the_cutoff])
-def test_random_runs_notice_a_returning_value(bug, monkeypatch) -> None:
+def test_random_runs_detect_a_resurrected_value(bug, monkeypatch) -> None:
     bug(monkeypatch)
     assert any(Outages(seed, 3).run() for seed in range(200))

@@ -53,7 +53,7 @@ def add(ms: int, amount: bytes, **more: int) -> ExactOperation:
 
 
 @given(st.none() | st.binary(max_size=9), U64, U64, IDS, IDS, DONES)
-def test_a_content_is_read_as_it_was_written(
+def test_content_of_an_exact_key_survives_encoding(
     value: bytes | None, version: int, ttl_ms: int, since: bytes, forgotten: bytes, done: bytes
 ) -> None:
     content = Content(value, version, ttl_ms, since, forgotten, done)
@@ -247,7 +247,7 @@ def run(content: Content, kind: Kind, ms: int, *fields: object) -> tuple[Content
     return apply(content, ExactOperation(kind, *fields, id=id_of(ms)))
 
 
-def test_punctual_lifetime_has_no_margin_and_a_lease_has_one() -> None:
+def test_redis_ttl_has_no_drift_margin_and_a_lease_has_one() -> None:
     no_margin, _ = run(Content(), Kind.SET, 1, b"1", None, 1000)
     leased, _ = run(no_margin, Kind.PUT, 2, b"1", None, 1000)
     assert [no_margin.is_expired(age) for age in (1000, 1001)] == [False, True]
@@ -256,7 +256,7 @@ def test_punctual_lifetime_has_no_margin_and_a_lease_has_one() -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.SET, Kind.PUT])
-def test_write_that_keeps_a_lifetime_keeps_its_kind(kind: Kind) -> None:
+def test_write_that_keeps_a_ttl_keeps_its_drift_margin(kind: Kind) -> None:
     before, _ = run(Content(), kind, 1, b"1", None, 1000)
     for later in (Kind.ADD, Kind.SET, Kind.PUT):
         after, _ = run(before, later, 2, b"1", None, KEEP_TTL * (later != Kind.ADD))

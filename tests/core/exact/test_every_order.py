@@ -4,7 +4,7 @@ There are four short cases, each with three owners, one key and one final read. 
 more than 10^17 orders, which share about 300,000 states.
 
 The search checks that a read returns every acknowledged write, and that two nodes never vote in the
-same line of a slot. If a safety rule is disabled, it finds an order that violates this.
+same acceptor id of a slot. If a safety rule is disabled, it finds an order that violates this.
 
 An event affects one node, and its result depends only on that node's state. So each pair of state
 and event runs once, on a copy of the real state machines, and the search itself works on their
@@ -141,7 +141,7 @@ class Node:
         self.do(self.owner.on_placement(self.placement))
 
     def replace(self, before: int) -> None:
-        """Make this node the heir of node `before`, which keeps running and is not informed."""
+        """Make this node the replacement of node `before`, which keeps running uninformed."""
         self.learn(View(removals={NODES[before]: self.me}))
         self.learn(View(slots=self.placement.inherited(self.me)))
         self.tell(*{0, 1, 2} - {before})
@@ -175,7 +175,7 @@ class Node:
 
     @property
     def head(self) -> Any:
-        """Return the (slot, line) in which this node votes, or None if it cannot vote."""
+        """Return the (slot, acceptor id) in which this node votes, or None if it cannot vote."""
         acceptor = self.owner.acceptor
         slot, _ = acceptor.slot_of(0) or (0, 0)
         return (
@@ -257,7 +257,7 @@ placement_of(FOUNDED)
 
 
 class Packer(pickle.Pickler):
-    """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
+    """Pickles a node for copying. Placements are shared, and the garbage collector is reset."""
 
     dispatch_table: ClassVar[Any] = {
         GarbageCollector: lambda one: (
@@ -288,6 +288,7 @@ def unpacked(given: bytes) -> Node:
     return node
 
 
+ATOMS = frozenset({type(None), bytes, int, str, bool})
 ELSEWHERE = Acceptor, Registers, GarbageCollector, Ring, Placement
 """What is compared by itself, or does not change."""
 
@@ -295,13 +296,15 @@ ELSEWHERE = Acceptor, Registers, GarbageCollector, Ring, Placement
 def frozen(one: Any) -> Any:
     """Return a hashable form of an object that ignores the order of its dicts and sets."""
     kind = type(one)
-    if one is None or kind in (bytes, int, str, bool) or isinstance(one, Enum):
+    if kind in ATOMS:
         return one
     if kind is dict:
         return frozenset([(frozen(key), frozen(value)) for key, value in one.items()])
-    if isinstance(one, list | tuple | deque):
-        return tuple([frozen(each) for each in one])
-    if isinstance(one, set | frozenset):
+    if isinstance(one, (list, tuple, deque)):
+        return tuple([each if type(each) in ATOMS else frozen(each) for each in one])
+    if isinstance(one, Enum):
+        return one
+    if isinstance(one, (set, frozenset)):
         return frozenset([frozen(each) for each in one])
     names = kind.__slots__ if hasattr(kind, "__slots__") else vars(one)
     ignored = "_open_requests", "_placed", "changed"
@@ -314,7 +317,7 @@ def digest(node: Node) -> Any:
     owner, view = node.owner, PLACEMENTS.index(node.placement)
     machines = owner.registers, owner.acceptor, owner._proposer, owner._recovery
     around = node.disk, node.log, node.calls, node.gift
-    return node.number, view, node.dots, node.questions, *map(frozen, (*around, *machines))
+    return node.number, view, node.starts, node.questions, *map(frozen, (*around, *machines))
 
 
 # ---- the search
@@ -345,7 +348,7 @@ class Known(NamedTuple):
     call: tuple[int, int] | None
     """Who must still wait for that call's answer, or this changes nothing."""
     epoch: bytes | None
-    """An heir asks until somebody hears who knows the same owners: as if it had asked later."""
+    """A request to recover votes waits until its recipient knows the same owners."""
 
 
 class Search:
@@ -555,12 +558,12 @@ def test_every_event_order_keeps_exact_keys_consistent(case: Callable[[], int], 
 @pytest.mark.parametrize(
     ("case", "rule"),
     [
-        (transfer, "a giver gives no votes while the last of them are copied"),
+        (transfer, "a source stops voting before it sends the last registers"),
         (transfer, "a register that changes after it was sent is sent again"),
         (lost_disk, "an answer waits for the fsync of all that it shows"),
-        (living_owner, "an heir copies N - Q + 1 owners before it votes"),
-        (living_owner, "an heir begins a new line"),
-        (tombstone, "what is forgotten leaves its promise behind"),
+        (living_owner, "a recovering acceptor copies N - Q + 1 owners before it votes"),
+        (living_owner, "a recovering acceptor takes a new id"),
+        (tombstone, "the GC watermark keeps the promise of a removed key"),
     ],
 )
 def test_some_event_order_is_wrong_without_the_rule(

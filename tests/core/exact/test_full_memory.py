@@ -6,7 +6,7 @@ from typing import Any
 
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate
 from dynamo_ray.core.messages.messages import Code, Refused
-from tests.core.exact.test_reserved import Disk
+from tests.core.exact.test_reserved_ballots import Disk
 
 FULL = Refused(Code.NO_MEMORY, "full")
 

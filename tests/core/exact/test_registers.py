@@ -1,4 +1,4 @@
-"""Tests of ballots, lines and registers: encoding, ordering, and answers that wait for fsync."""
+"""Tests of ballots, acceptor ids and registers: encoding, ordering, and waiting for fsync."""
 
 from __future__ import annotations
 
@@ -46,10 +46,10 @@ ACCEPTOR_IDS = initial_acceptor_ids(3)
 BALLOTS = st.binary(max_size=60)
 
 
-# ---- lines and ballots
+# ---- acceptor ids and ballots
 
 
-def test_a_new_line_is_greater_and_no_other_slot_changes() -> None:
+def test_a_new_acceptor_id_is_greater_and_no_other_slot_changes() -> None:
     acceptor_ids = with_new_acceptor_id(ACCEPTOR_IDS, 1, b"12345678")
     assert (
         acceptor_id_of(acceptor_ids, 1)
@@ -60,7 +60,7 @@ def test_a_new_line_is_greater_and_no_other_slot_changes() -> None:
     assert with_new_acceptor_id(acceptor_ids, 1, b"00000000") > acceptor_ids
 
 
-def test_lines_are_merged_slot_by_slot() -> None:
+def test_acceptor_ids_are_merged_slot_by_slot() -> None:
     one, other = (
         with_new_acceptor_id(ACCEPTOR_IDS, 0, b"a" * 8),
         with_new_acceptor_id(ACCEPTOR_IDS, 2, b"b" * 8),
@@ -72,7 +72,7 @@ def test_lines_are_merged_slot_by_slot() -> None:
     assert merged_acceptor_ids(b"", both) is both
 
 
-def test_ballot_of_later_lines_is_above_all_earlier_ballots() -> None:
+def test_ballot_of_later_acceptor_ids_is_above_all_earlier_ballots() -> None:
     later = with_new_acceptor_id(ACCEPTOR_IDS, 2, b"a" * 8)
     high, low = make_ballot(ACCEPTOR_IDS, 1 << 60, OTHER), make_ballot(later, 1, ME)
     assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
@@ -91,11 +91,11 @@ def test_a_register_is_read_as_it_was_written(
     assert accepted_in(written) == accepted
 
 
-# ---- the vote memory of a partition
+# ---- the Paxos metadata of a partition
 
 
 @given(BALLOTS, st.binary(min_size=16, max_size=16), st.integers(0, (1 << 64) - 1), BALLOTS)
-def test_vote_memory_of_a_partition_is_read_as_it_was_written(
+def test_paxos_metadata_of_a_partition_is_read_as_it_was_written(
     promised: bytes, id_: bytes, version: int, held: bytes
 ) -> None:
     watermark = Watermark(promised, id_, version)
@@ -125,7 +125,7 @@ def meta(
         (meta(2), GENERATION_JUMP, False),  # the slot was inherited
         (meta(3, COMMITTED), 3, True),
         (meta(3, COMMITTED), 2, False),  # the slot has not arrived yet
-        (meta(3, COMMITTED), 4, False),  # the move failed, and the giver kept voting
+        (meta(3, COMMITTED), 4, False),  # the transfer failed, and the source kept voting
         (meta(2, acceptor_id=b"x" * ACCEPTOR_ID_BYTES), 2, False),
         (PartitionMeta(ACCEPTOR_IDS), 0, False),
     ],
@@ -146,8 +146,8 @@ def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
         assert held.given(ME, known) is held
 
 
-def test_transferred_votes_count_only_in_the_line_of_the_source() -> None:
-    """If the giver knows an heir's newer line, the receiver must not vote in that line too."""
+def test_transferred_votes_count_only_under_the_acceptor_id_of_the_source() -> None:
+    """If the source knows a recovering acceptor's newer id, the target must not vote under it."""
     held = encode_voting_as(0, 0, acceptor_id_of(ACCEPTOR_IDS, 0))
     committed = encode_voting_as(0, 1, acceptor_id_of(ACCEPTOR_IDS, 0), COMMITTED)
     for acceptor_ids, taken in (
@@ -209,18 +209,18 @@ def test_unlogged_promise_is_refused_while_the_log_is_uncertain() -> None:
 
 
 def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Voted:
-    """Send one prepare or accept under the acceptor's own lines, and return its answer."""
+    """Send one prepare or accept under the acceptor's own acceptor ids, and return its answer."""
     acceptor_ids = acceptor.meta(0).acceptor_ids
     vote = Vote([b"k"], [0], [acceptor_ids], [ballot], [content], [b""], [b""])
     effects: list[Any] = acceptor.on_vote("proposer", vote, 0)
-    effects += acceptor.registers.on_synced(1 << 60)
+    effects += acceptor.registers.on_synced(acceptor.registers._position)
     (reply,) = [effect for effect in effects if isinstance(effect, Reply)]
     assert isinstance(reply.message, Voted)
     return reply.message
 
 
-def test_ballot_made_under_earlier_lines_is_refused() -> None:
-    """The heir that begins a new line does not know the promises made under the old line."""
+def test_ballot_made_under_earlier_acceptor_ids_is_refused() -> None:
+    """An acceptor that has taken a new id does not know the promises made under the old one."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))
     acceptor.begin_founding()
@@ -235,10 +235,10 @@ def test_ballot_made_under_earlier_lines_is_refused() -> None:
     assert voted(acceptor, make_ballot(acceptor.meta(0).acceptor_ids, 1, OTHER), new).done == [True]
 
 
-# ---- heirs
+# ---- recovering acceptors
 
 
-def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
+def test_late_page_of_an_earlier_vote_recovery_is_ignored() -> None:
     """A stale last page must not make an owner count as fully copied in the new attempt."""
     known = founded(3, 2, 1, 100)
     acceptor = Acceptor(ME, Registers([{}]), 3)

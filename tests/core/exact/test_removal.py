@@ -64,7 +64,7 @@ def test_source_deletes_its_registers_and_a_replaced_node_keeps_them(stage: Stag
     assert holders(stage) == [1, 2, 3, 4]
 
 
-def test_lease_that_a_removal_writes_back_does_not_end_early(stage: Stage) -> None:
+def test_lease_rewritten_by_garbage_collection_does_not_expire_early(stage: Stage) -> None:
     remover = stage.nodes[0]
     for node in stage.nodes:
         node.offset, node.rate = node.offset + stage.now * (node.rate - 1), 1.0
@@ -84,7 +84,7 @@ def test_lease_that_a_removal_writes_back_does_not_end_early(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("restarted", [(0,), (0, 1, 2)], ids=["one restart", "all restart"])
-def test_one_fast_clock_does_not_end_a_punctual_lifetime(stage: Stage, restarted) -> None:
+def test_one_fast_clock_does_not_expire_a_redis_ttl_early(stage: Stage, restarted) -> None:
     stage.do(0, Kind.SET, b"1", ttl_ms=20_000)
     stage.go(500)
     stage.lose_power(*restarted)

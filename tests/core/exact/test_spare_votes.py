@@ -1,4 +1,4 @@
-"""Scenarios in which one side of a move is lost at N = 1, and the other has the only registers."""
+"""Scenarios in which one side of a transfer is lost, and the other has the only registers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def holders(stage: Stage) -> list[int]:
 
 
 def committed() -> Stage:
-    """Return a cluster in which n1 has sealed the move from n0, and n0 has not heard that yet."""
+    """Return a cluster in which n1 has committed the transfer from n0, unknown to n0."""
     stage = Stage(1)
     stage.put(0, b"value")
     stage.holds = lambda source, target, message: isinstance(message, TransferCommitted)
@@ -128,7 +128,7 @@ def test_replacement_takes_the_later_of_two_kept_copies(monkeypatch) -> None:
     assert stage.get(2) is None
 
 
-def test_replacement_ignores_the_outdated_registers_of_an_unfinished_move() -> None:
+def test_replacement_ignores_the_outdated_registers_of_an_unfinished_transfer() -> None:
     stage = Stage(1)
     stage.put(0, b"old")
     stage.holds = is_last_page

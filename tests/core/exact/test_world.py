@@ -1,4 +1,4 @@
-"""A thousand random runs on exact keys, each of which must be linearizable and must not hang.
+"""Random runs on exact keys, each of which must be linearizable and must not hang.
 
 To print the events of a failing seed, run `python -m tests.core.exact.world SEED [N]`. `make soak`
 does 50,000 runs, with more than a million operations.
@@ -29,13 +29,13 @@ def test_every_history_is_linearizable_and_ends(n: int, part: int, seeds: range)
         count += world.count
     assert count["undecided"] == 0
     assert count["answered"] > 5 * count["unanswered"] > 0
-    assert count["sealed"] > 0
+    assert count["committed"] > 0
 
 
 def test_same_seed_gives_the_same_run() -> None:
-    stories = []
+    logs = []
     for _ in range(2):
         world = World(7, tells=True)
         world.run()
-        stories.append(world.story)
-    assert stories[0] == stories[1] != []
+        logs.append(world.event_log)
+    assert logs[0] == logs[1] != []

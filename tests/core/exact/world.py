@@ -60,15 +60,15 @@ class Process:
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
-        self.life, self.is_up, self.paused_until = 0, True, 0.0
+        self.starts, self.is_up, self.paused_until = 0, True, 0.0
 
     def later(self, delay: float, what: Any, *args: Any) -> None:
         """Call `what` after `delay` ms, unless the process has stopped by then."""
-        self.world.schedule(delay, self, self.life, what, args)
+        self.world.schedule(delay, self, self.starts, what, args)
 
 
 class Node(Process):
-    """A simulated storage node: the exact-key state machine with its log, view and slot moves."""
+    """A simulated storage node: the exact-key state machine with its log, view and transfers."""
 
     def __init__(self, world: World, node: bytes, placement: Placement) -> None:
         super().__init__(world, placement.config.members[int(node[4:])].name)
@@ -136,7 +136,7 @@ class Node(Process):
         self.do(self.owner.on_synced(position))
 
     def keep(self, record: PersistVotes) -> None:
-        """Write a record to disk. A vote memory record also clears its partition's doubt."""
+        """Write a record to disk. A Paxos metadata record also clears its partition's doubt."""
         for partition, key, state in zip(
             record.partitions, record.keys, record.states, strict=True
         ):
@@ -149,7 +149,7 @@ class Node(Process):
 
     def stop(self, kept: int) -> None:
         """Stop the node. The first `kept` records that were not fsynced still reach the disk."""
-        self.life += 1
+        self.starts += 1
         self.is_up = False
         for record in list(self.log)[:kept]:
             self.keep(record)
@@ -184,7 +184,7 @@ class Node(Process):
         self.do(self.owner.on_wake(self.now_ms))
 
     def tick(self) -> None:
-        """Do the periodic work: tick the state machine, gossip, and start slot moves."""
+        """Do the periodic work: tick the state machine, gossip, and start slot transfers."""
         world = self.world
         away = frozenset(n.node for n in world.nodes if not n.is_up)
         self.do(self.owner.on_tick(self.now_ms, world.wall_ms, away))
@@ -234,7 +234,7 @@ class Node(Process):
             self.world.gossip(self, member)
 
     def look_after_slots(self) -> None:
-        """Publish inherited slots and cancelled moves, and start the requested moves."""
+        """Publish inherited slots and cancelled transfers, and start the requested transfers."""
         placement = self.placement
         due = dict(placement.cancellations(self.node))
         for slot, own in placement.inherited(self.node).items():
@@ -250,7 +250,7 @@ class Node(Process):
     # ---- receiving slots
 
     def on_transfer(self, to: Any, message: Any) -> None:
-        """Handle a message of an incoming slot move, as repair/transfer_target.py does."""
+        """Handle a message of an incoming slot transfer, as repair/transfer_target.py does."""
         partition = message.partition
         session = self.sessions.get(partition)
         if partition in self.placement.owned(self.node):
@@ -274,7 +274,7 @@ class Node(Process):
 
 
 class Move:
-    """The giver's side of one slot move, simplified from repair/transfer_source.py."""
+    """The source's side of one slot transfer, simplified from repair/transfer_source.py."""
 
     def __init__(self, source: Node, partition: int, slot: int, transfer_request: Any) -> None:
         self.source, self.partition, self.slot, self.transfer_request = (
@@ -300,7 +300,7 @@ class Move:
         self.source.ask(self.transfer_request.target, question)
 
     def on_reply(self, request: Any, reply: Any) -> None:
-        """Handle the receiver's reply by taking the next step of the move, or by ending it."""
+        """Handle the target's reply by taking the next step of the transfer, or by ending it."""
         source = self.source
         if self.is_publishing or getattr(request, "token", self.token) != self.token:
             return
@@ -323,14 +323,14 @@ class Move:
             self.ask(self.gift.next(self.token, self.is_closed))
         elif isinstance(reply, TransferCommitted):
             self.is_publishing = True
-            source.world.count["sealed"] += 1
+            source.world.count["committed"] += 1
             slot = Slot(self.transfer_request.generation + 1, self.transfer_request.target)
             source.publish({self.slot: slot}, self.on_published)
         else:
             self.end()
 
     def close(self) -> None:
-        """Stop voting for the partition at the giver."""
+        """Stop voting for the partition at the source."""
         if not self.is_closed:
             self.is_closed = True
             self.source.owner.acceptor.closed |= {self.partition}
@@ -339,7 +339,7 @@ class Move:
         self.end()
 
     def end(self) -> None:
-        """End the move after success or failure, and reopen the partition."""
+        """End the transfer after success or failure, and reopen the partition."""
         if self.gift is not None:
             self.gift.end()
         self.source.owner.acceptor.closed -= {self.partition}
@@ -475,7 +475,7 @@ class World:
     ) -> None:
         self.rng = rng = random.Random(seed)
         self.now, self.events, self.last = 0.0, list[Any](), 0
-        self.story = list[str]() if tells else None
+        self.event_log = list[str]() if tells else None
         self.count: Counter[str] = Counter()
         self.apart: frozenset[Any] = frozenset()
         self.answers = set[int]()
@@ -533,8 +533,8 @@ class World:
         return self.disk_ms * self.rng.uniform(0.5, 2)
 
     def note(self, line: str) -> None:
-        if self.story is not None:
-            self.story.append(f"{self.now:7.1f}  {line}")
+        if self.event_log is not None:
+            self.event_log.append(f"{self.now:7.1f}  {line}")
 
     def format_slots(self, slots: dict[int, Slot]) -> str:
         return ", ".join(
@@ -542,9 +542,11 @@ class World:
             for slot, own in slots.items()
         )
 
-    def schedule(self, delay: float, process: Any, life: int | None, what: Any, args: Any) -> None:
+    def schedule(
+        self, delay: float, process: Any, starts: int | None, what: Any, args: Any
+    ) -> None:
         self.last += 1
-        heapq.heappush(self.events, (self.now + delay, self.last, process, life, what, args))
+        heapq.heappush(self.events, (self.now + delay, self.last, process, starts, what, args))
 
     # ---- the network
 
@@ -587,8 +589,8 @@ class World:
             if isinstance(message, Offer | CommitTransfer | TransferRegisters)
             else self.epoch(source.placement, message)
         )
-        to, target = (source, source.life, call), self.node(node)
-        if self.story is not None:
+        to, target = (source, source.starts, call), self.node(node)
+        if self.event_log is not None:
             self.note(f"{source.name} > {target.name}: {brief(message)}")
         self.carry(source, target, target.on_request, to, message, epoch, left)
 
@@ -599,15 +601,15 @@ class World:
 
     def answer(self, node: Node, to: Any, message: Any) -> None:
         """Send the answer to a request. It is dropped if the requester has restarted since."""
-        source, life, call = to
+        source, starts, call = to
         assert call not in self.answers, f"{node.name} answered twice: {brief(message)}"
         self.answers.add(call)
-        if self.story is not None:
+        if self.event_log is not None:
             self.note(f"{source.name} < {node.name}: {brief(message)}")
-        self.carry(node, source, self.answered, source, life, call, message)
+        self.carry(node, source, self.answered, source, starts, call, message)
 
-    def answered(self, source: Any, life: int, call: int, message: Any) -> None:
-        if source.life == life and call in source.calls:
+    def answered(self, source: Any, starts: int, call: int, message: Any) -> None:
+        if source.starts == starts and call in source.calls:
             node, request, then = source.calls.pop(call)
             then(node, request, message)
 
@@ -674,9 +676,9 @@ class World:
         """Process events until the phase has ended and all clients are done."""
         self.is_ending = False
         while not (self.is_ending and all(one.is_done for one in self.clients)):
-            self.now, _, process, life, what, args = event = heapq.heappop(self.events)
+            self.now, _, process, starts, what, args = event = heapq.heappop(self.events)
             if process is not None:
-                if (life is not None and life != process.life) or not process.is_up:
+                if (starts is not None and starts != process.starts) or not process.is_up:
                     continue
                 if process.paused_until > self.now:
                     heapq.heappush(self.events, (process.paused_until, *event[1:]))
@@ -753,10 +755,10 @@ class World:
         node.stop(kept)
         if for_ms is None:
             for_ms = self.rng.uniform(1, self.rng.choice([20, 500]))
-        self.schedule(for_ms, None, 0, self.start_again, (node, node.life))
+        self.schedule(for_ms, None, 0, self.start_again, (node, node.starts))
 
-    def start_again(self, node: Node, life: int) -> None:
-        if node.life == life and not node.is_up:
+    def start_again(self, node: Node, starts: int) -> None:
+        if node.starts == starts and not node.is_up:
             self.note(f"{node.name} starts")
             node.start()
 
@@ -851,8 +853,9 @@ class World:
     def fault_replace(self) -> None:
         """Replace a random owner, which may be dead or still running, with a spare node.
 
-        With N = 2, the owner is always stopped first. An heir can consult only one other owner, so
-        two running owners that are replaced at once could decide a value without their heirs.
+        With N = 2, the owner is always stopped first. A recovering acceptor can consult only one
+        other owner, so two running owners that are replaced at once could decide a value without
+        their recovering acceptors.
         """
         rng, view = self.rng, self.view
         owners = set(self.founded.learn(view).ring.slots)
@@ -919,7 +922,7 @@ def brief(message: Any) -> str:
 
 
 def ballot(data: bytes) -> str:
-    """Format a ballot as `number.node@lines`."""
+    """Format a ballot as `number.node@acceptor_ids`."""
     if not data:
         return "-"
     node = data[-4:].decode("ascii", "replace").lstrip("0") or "0"
@@ -927,7 +930,7 @@ def ballot(data: bytes) -> str:
 
 
 def ids(data: bytes) -> str:
-    """Format the lines of a partition as comma-separated `number.id` pairs."""
+    """Format the acceptor ids of a partition as comma-separated `number.id` pairs."""
     each = [data[at : at + 12] for at in range(0, len(data), 12)]
     return ",".join(f"{int.from_bytes(o[:4], 'big')}.{int.from_bytes(o[4:], 'big')}" for o in each)
 
@@ -935,4 +938,4 @@ def ids(data: bytes) -> str:
 if __name__ == "__main__":
     world = World(int(sys.argv[1]), int((sys.argv[2:] or ["3"])[0]), tells=True)
     fault = world.run()
-    print(*(world.story or ()), fault or "all is well", dict(world.count), sep="\n")
+    print(*(world.event_log or ()), fault or "all is well", dict(world.count), sep="\n")

@@ -144,7 +144,7 @@ arcs = st.lists(
 
 
 @given(arcs, st.lists(st.integers(-4, 8).map(lambda n: Fraction(n, 2)), min_size=4, max_size=4))
-def test_deal_has_the_lowest_cost_of_all_possible_deals(
+def test_slot_distribution_is_as_even_as_brute_force_finds(
     given_arcs: list[tuple[int, tuple[int, ...]]], due: list[Fraction]
 ) -> None:
     """Compare the result with a brute-force search over all assignments."""

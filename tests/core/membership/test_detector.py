@@ -82,7 +82,7 @@ def test_node_with_closed_connection_is_suspected_until_next_message() -> None:
     assert detector.suspected == frozenset()
 
 
-def test_node_that_is_not_watched_is_never_suspected() -> None:
+def test_node_that_is_not_monitored_is_never_suspected() -> None:
     detector = watching(A)
     assert not detector.on_heard(b"x", 0.1)
     assert detector.on_down(b"x", 0.1) == frozenset()

@@ -142,7 +142,7 @@ def test_returning_machine_does_not_get_the_name_of_its_kept_directory(chosen):
     assert len(names) == 3 and chosen not in names
 
 
-def test_time_without_rays_head_does_not_count():
+def test_outage_of_the_ray_head_does_not_count_as_downtime_of_a_machine():
     model = Model()
     del model.machines["m4"]
     model.run(20)
@@ -253,7 +253,7 @@ def test_decided_replacement_waits_while_the_node_is_heard_or_its_machine_is_bac
     assert model.decide() == [] and "machine m3 is back" in model.waiting
 
 
-def test_full_disk_holds_back_only_the_moves_of_its_own_node():
+def test_full_disk_holds_back_only_the_transfers_of_its_own_node():
     model = Model(3)
     model.reports["n1"] = {"state": "read-only"}
     model.add("m4")
@@ -270,7 +270,7 @@ def test_full_disk_holds_back_only_the_moves_of_its_own_node():
     assert "n4" not in model.nodes
 
 
-def test_drain_does_not_wait_for_the_moves_of_other_partitions():
+def test_drain_does_not_wait_for_the_transfers_of_other_partitions():
     model = Model(6)
     model.moves = False
     model.add("m7")
@@ -325,7 +325,7 @@ def test_machine_that_returns_from_a_drain_gets_its_weight_back():
     assert len(model.placement.owned(model.actors["n4"].node)) == 12
 
 
-def test_machine_that_is_taken_before_it_is_empty_is_replaced():
+def test_machine_that_is_lost_during_its_drain_is_replaced():
     model = Model()
     model.draining, model.moves = {"m4"}, False
     model.run()

@@ -96,7 +96,7 @@ def test_single_change_transfers_few_buckets_and_not_the_whole_view(change: View
         assert news is None or size(news.view) == 1
 
 
-def test_news_has_only_the_latest_changes_and_each_only_once() -> None:
+def test_gossip_announces_each_recent_change_only_once() -> None:
     talker = Talker(MANY)
     assert talker.gossip.take_news() is None, "the initial view is not news"
     talker.learn(View(slots={7: Slot(2, B)}))

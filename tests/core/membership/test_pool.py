@@ -118,7 +118,7 @@ def test_coordinators_that_do_not_stay_are_marked_as_departed() -> None:
 
 
 @given(st.lists(st.integers(0, 9), max_size=7), st.integers(0, 10_000))
-def test_asking_order_contains_each_coordinator_once(outstanding: list[int], turn: int) -> None:
+def test_failover_order_contains_each_coordinator_once(outstanding: list[int], turn: int) -> None:
     assert sorted(try_order(outstanding, turn)) == list(range(len(outstanding)))
 
 

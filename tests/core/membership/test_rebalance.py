@@ -93,7 +93,7 @@ def test_balanced_layout_is_not_changed(
 
 @given(clusters(), st.lists(st.permutations(range(3)), min_size=1, max_size=30))
 @settings(max_examples=40, deadline=None)
-def test_settle_is_idempotent(
+def test_rebalancing_is_idempotent(
     cluster: tuple[list[Path], list[Fraction]], rows: list[list[int]]
 ) -> None:
     once = rebalance_slots([tuple(row) for row in rows], *cluster)

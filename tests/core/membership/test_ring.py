@@ -257,7 +257,7 @@ def test_the_partitions_of_a_dead_node_find_different_stand_ins(size: int) -> No
         assert busiest <= 0.4 * len(mine)
 
 
-def test_claim_with_fewer_nodes_than_copies_is_refused() -> None:
+def test_initial_ring_with_fewer_nodes_than_copies_is_refused() -> None:
     with pytest.raises(ValueError, match="3 copies need 3 nodes with a weight above 0, got only 2"):
         claim([member(1), member(2)])
     with pytest.raises(ValueError, match="got only 2"):
@@ -293,7 +293,7 @@ sizes = st.tuples(st.sampled_from([1, 7, 31, 64, 100, 256]), st.integers(1, 5))
 
 @given(clusters(), sizes)
 @costly
-def test_claim_spreads_owners_and_lists_each_node_once_per_partition(
+def test_initial_ring_spreads_owners_and_lists_each_node_once_per_partition(
     cluster: list[Member], size: tuple[int, int]
 ) -> None:
     ring = claim(cluster, *size)
@@ -335,7 +335,7 @@ def test_slots_and_first_copies_follow_the_weights_without_zones(
 
 @given(clusters(), st.randoms(use_true_random=False))
 @costly
-def test_claim_does_not_depend_on_the_order_of_members(
+def test_initial_ring_does_not_depend_on_the_order_of_members(
     cluster: list[Member], chance: random.Random
 ) -> None:
     shuffled = chance.sample(cluster, len(cluster))
@@ -353,7 +353,7 @@ def moves(before: Ring, after: Ring) -> list[tuple[bytes, bytes]]:
 
 @given(clusters())
 @costly
-def test_reclaim_with_unchanged_members_moves_nothing(cluster: list[Member]) -> None:
+def test_rebalancing_with_unchanged_members_moves_nothing(cluster: list[Member]) -> None:
     ring = claim(cluster)
     assert reclaim(ring, reversed(cluster)) == ring
 

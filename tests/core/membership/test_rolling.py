@@ -44,7 +44,7 @@ def test_half_restarted_member_is_first_whatever_version_it_runs(state: str) -> 
     assert restart_order([node("n1", "1"), coordinator("c1", "2", state)], "2") == ("c1", "n1")
 
 
-def test_healthy_cluster_has_no_hindrance_to_a_restart() -> None:
+def test_healthy_cluster_allows_a_rolling_restart() -> None:
     assert not list(restart_blockers({"n1": UP, "c1": {"state": "up"}}, 0))
 
 
@@ -61,7 +61,7 @@ def test_healthy_cluster_has_no_hindrance_to_a_restart() -> None:
         ({"exact": {"without_votes": 4}}, "n2 does not vote on exact keys of 4 partitions yet"),
     ],
 )
-def test_problem_of_any_node_is_a_hindrance_to_a_restart(told: dict[str, Any], words: str) -> None:
+def test_problem_of_any_node_blocks_a_rolling_restart(told: dict[str, Any], words: str) -> None:
     assert list(restart_blockers({"n1": UP, "n2": {**UP, **told}}, 0)) == [words]
 
 
@@ -70,7 +70,7 @@ def test_node_that_is_down_is_reported_only_once() -> None:
     assert list(restart_blockers({"n1": deaf, "n2": {"state": "down"}}, 0)) == ["n2 is down"]
 
 
-def test_moving_partitions_are_a_hindrance_to_a_restart() -> None:
+def test_transfers_block_a_rolling_restart() -> None:
     assert list(restart_blockers({"n1": UP}, 3)) == [
         "3 partition copies are still being moved to other nodes"
     ]

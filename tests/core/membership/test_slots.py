@@ -237,7 +237,7 @@ def test_transfer_request_to_the_owner_itself_cancels_the_earlier_one() -> None:
 
 
 def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
-    """Otherwise, the first receiver's promise to keep the slot would block other moves."""
+    """Otherwise, the first target's promise to keep the slot would block other transfers."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
     for target, removals in ((neighbour, {}), (E, {E: NOBODY})):
@@ -296,7 +296,7 @@ def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
 def test_conflicting_claims_to_a_slot_resolve_alike_in_any_order(
     said: list[tuple[int, bytes]],
 ) -> None:
-    """Several nodes claim one slot, for example two heirs of the same replaced node."""
+    """Several nodes claim one slot, for example two replacements of the same replaced node."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("ef"), View(removals={A: E})))
     for generation, owner in said:

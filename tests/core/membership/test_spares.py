@@ -35,7 +35,7 @@ def sorted_spares(ring, owners):
     return [one.node for one in spares]
 
 
-def test_lazy_order_and_short_search_equal_the_full_ones():
+def test_lazy_search_for_fallback_nodes_matches_a_full_walk_of_the_ring():
     for rng in map(Random, range(400)):
         ring, lost_zone = random_ring(rng), f"z{rng.randrange(6)}"
         down = frozenset(m.node for m in ring.members if m.zone == lost_zone or rng.random() < 0.2)

@@ -183,7 +183,7 @@ def test_too_many_fields_are_refused(message: Any) -> None:
         from_fields(message.KIND, [*to_fields(message), *9 * [0]])
 
 
-def test_again_flag_is_encoded_only_if_it_is_set() -> None:
+def test_retry_flag_is_encoded_only_if_it_is_set() -> None:
     """Older releases refuse the extra field, so other puts must keep their old encoding."""
     mint = next(one for one in MESSAGES if type(one) is Mint)
     put_again = replace(PUT, options=RequestOptions(0, False, again=True))

@@ -116,7 +116,7 @@ def test_request_of_node_to_itself_is_accepted_without_epoch(message: Any) -> No
     assert check_epoch(RING, NONE, ALL, message, None) is None
 
 
-def test_a_closed_partition_takes_no_writes() -> None:
+def test_partition_refuses_writes_in_the_last_step_of_a_transfer() -> None:
     closed = frozenset({1})
     for message in (mint(1), merge(1), mint(0, 1)):
         assert check_epoch(RING, ALL, closed, message, RING.epoch_of(1)) == CLOSED
@@ -138,7 +138,7 @@ def code_of(answer: Any) -> int | None:
 
 
 def test_former_owner_refuses_reads_and_writes_of_a_moved_slot() -> None:
-    """The requests carry the old epoch, as from a coordinator that has not seen the move."""
+    """The requests carry the old epoch, as from a coordinator that has not seen the transfer."""
     at = World(TWO, {A: [keys(3), {}]})
     before = at.placements[C].ring.epoch_of(0)
     at.learn(A, View(slots={0: Slot(1, B)}))

@@ -161,7 +161,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     assert page.doubted == [0]
 
 
-def test_extra_series_of_sort_slices_end_at_the_next_tick(
+def test_duplicate_timers_for_sorting_keys_end_at_the_next_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
@@ -187,7 +187,7 @@ def test_node_that_gives_slots_away_refuses_waiting_range_requests(
 
 
 @pytest.mark.parametrize("kind", [dict, new_map])
-def test_exact_keys_are_listed_with_marks_that_show_their_version(
+def test_exact_keys_are_listed_with_their_versions(
     kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ranges, "MAX_KEYS", 2)
@@ -214,7 +214,9 @@ def test_exact_keys_are_listed_with_marks_that_show_their_version(
     assert reply.message.keys == [b"d", b"f"]
 
 
-def test_range_request_made_before_votes_begin_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_request_is_answered_before_exact_keys_are_enabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = node()
     for of in at.replica.maps:

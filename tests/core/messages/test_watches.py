@@ -86,7 +86,7 @@ def test_both_ends_agree_on_the_watches_after_any_order_of_events():
         assert not link.wanted and link.far._bytes == 0, seed
 
 
-def test_overtaken_notice_does_not_end_a_watch_that_was_added_again():
+def test_overtaken_notification_does_not_end_a_watch_that_was_added_again():
     near, watch = Subscription(ID, Poll), (b"k", 1)
     for change in (near.add, near.remove, near.add):
         change(watch)
@@ -150,7 +150,7 @@ def test_waiter_does_not_get_a_read_that_began_before_its_call():
     assert waits.is_empty
 
 
-def test_false_notices_slow_the_reads_down_until_a_watch_lasts():
+def test_spurious_notifications_make_a_waiter_read_less_often():
     (waits, poll), now, pauses = watching(b"k"), 0.0, []
     for lasted_s in [0] * 10 + [60]:
         now += lasted_s

@@ -16,7 +16,7 @@ def _of(durations):
 
 
 @given(DURATIONS, DURATIONS)
-def test_difference_of_two_readings_has_the_samples_between_them(first, then):
+def test_difference_of_two_histograms_has_the_samples_between_them(first, then):
     earlier, later = histogram_from(_of(first).to_row()), _of(first + then)
     between = histogram_from(later.to_row()).since(earlier)
     assert between.counts == _of(then).counts

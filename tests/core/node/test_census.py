@@ -100,7 +100,7 @@ def test_tables_without_lifetimes_are_counted_exactly_without_a_scan(
 
 
 @pytest.mark.skipif(native.module() is None, reason="the C library is not in use")
-def test_a_table_takes_truncated_states() -> None:
+def test_native_table_tolerates_truncated_states() -> None:
     whole = with_replaced(state(one("a", expiry_ms=NOW), one("b", size=9)), [b"a" * 16])
     table: Any = _filled({b"%d" % size: whole[:size] for size in range(len(whole))})
     assert table.count_dead(NOW, 1)[0] == len(whole)

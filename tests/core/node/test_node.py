@@ -102,14 +102,14 @@ def test_answer_is_sent_after_the_step_of_its_durability_level(level: Durability
     assert [step for step, out in steps.items() if answers(out)] == [level.answers_after]
 
 
-def test_answer_at_level_written_waits_for_the_append() -> None:
+def test_answer_at_durability_written_waits_for_the_append() -> None:
     at = node("written")
     assert [type(effect) for effect in ask(at, mint(b"k", b"v"))] == [Persist]
     assert [type(effect) for effect in at.on_appended(1)] == [SendReply]
     assert at.on_synced(1) == []
 
 
-def test_answer_at_level_synced_waits_for_the_fsync() -> None:
+def test_answer_at_durability_synced_waits_for_the_fsync() -> None:
     at = node("synced")
     ask(at, mint(b"k", b"v"))
     assert at.on_appended(1) == [Fsync()]
@@ -216,14 +216,14 @@ def test_transfers_yield_to_requests_for_data(
     assert quiet_flags == [True, is_quiet, True]
 
 
-def test_answer_at_level_memory_does_not_wait_for_the_log() -> None:
+def test_answer_at_durability_memory_does_not_wait_for_the_log() -> None:
     at = node("memory")
     out = ask(at, mint(b"k", b"v"))
     assert [type(effect) for effect in out] == [Persist, SendReply]
     assert at.replica.queue.pending_at([b"k"]) == 0
 
 
-def test_answer_at_level_memory_waits_if_the_log_is_far_behind(
+def test_answer_at_durability_memory_waits_if_the_log_is_far_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The backlog is limited so that a graceful stop can write it to disk in time."""
@@ -252,7 +252,7 @@ def test_a_durable_answer_waits_for_the_fsync_at_every_level(durability: str) ->
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_fsync_is_requested_at_once_if_no_append_is_pending(durability: str) -> None:
-    """No later append would trigger the fsync. Seals and rebuilds depend on this case."""
+    """No later append would trigger the fsync. Commits and rebuilds depend on this case."""
     at = node(durability)
     ask(at, merge_of(b"k", HELD))
     at.on_appended(1)
@@ -453,7 +453,7 @@ def test_page_is_complete_only_if_its_partition_is_not_doubted() -> None:
 
 
 def test_answer_to_an_old_repair_does_not_complete_a_hint_delivery() -> None:
-    """A ring change or the end of a move can leave an unrelated merge in flight."""
+    """A ring change or the end of a transfer can leave an unrelated merge in flight."""
     at = node("memory")
     ask(at, merge_of(b"k", HELD, hint_for=B, partition=FOREIGN))
     (delivery,) = [out for out in at.on_tick(NOW, WALL, frozenset()) if isinstance(out, SendToPeer)]

@@ -190,7 +190,7 @@ def test_put_is_overloaded_while_a_snapshot_will_free_disk_space() -> None:
     assert at.admission.shortage == "disk" and code_of(ask(at, mint(b"x", b"v"))) == Code.READ_ONLY
 
 
-def test_room_is_checked_more_often_the_less_is_left() -> None:
+def test_free_space_is_checked_more_often_as_it_runs_out() -> None:
     at = node()
     assert at.admission.recheck_bytes > 10**9
     at.admission.memory.on_sample(10**6, 0, 9 * 10**6)

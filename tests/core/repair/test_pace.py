@@ -32,7 +32,7 @@ def test_ten_times_slower_answers_allow_a_tenth_of_the_requests() -> None:
     assert 8 <= quiet / busy <= 12
 
 
-def test_awaited_work_is_not_limited_to_its_share_of_the_time() -> None:
+def test_urgent_repair_is_not_limited_to_its_share_of_the_time() -> None:
     assert asked_in_ten_seconds(10, is_urgent=True) >= 990
 
 
@@ -57,7 +57,7 @@ def test_byte_budget_limits_all_work_and_does_not_accumulate() -> None:
     assert limiter.allows(True)
 
 
-def test_answer_is_followed_by_a_pause_if_no_time_is_saved() -> None:
+def test_rate_limiter_without_bursts_pauses_after_each_reply() -> None:
     limiter = RateLimiter(1000, 0.25, burst_ms=0)
     limiter.on_tick(60_000)
     limiter.on_tick(60_010)
@@ -70,7 +70,7 @@ def test_answer_is_followed_by_a_pause_if_no_time_is_saved() -> None:
     assert limiter.allows(False)
 
 
-def test_allowance_reports_the_time_until_bytes_are_available() -> None:
+def test_rate_limiter_reports_the_time_until_bytes_are_available() -> None:
     limiter = RateLimiter(1000, 1.0, burst_ms=0)
     limiter.on_tick(0)
     limiter.spend(1500)

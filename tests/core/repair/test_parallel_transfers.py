@@ -1,4 +1,4 @@
-"""Randomised test of slot moves under message loss, disk faults and restarts.
+"""Randomised test of slot transfers under message loss, disk faults and restarts.
 
 Each partition has a single copy, so no other owner can hide a lost write.
 """
@@ -84,7 +84,7 @@ class Moving:
                 world.start(node)
 
     def calm(self) -> None:
-        """End all faults and run the cluster until no move is pending."""
+        """End all faults and run the cluster until no transfer is pending."""
         world = self.world
         world.lost = world.muted = ()
         world.full, world.away = set(), frozenset()
@@ -98,7 +98,7 @@ class Moving:
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_owner_has_every_acknowledged_write_after_moves_and_faults(seed: int) -> None:
+def test_owner_has_every_acknowledged_write_after_transfers_and_faults(seed: int) -> None:
     at = Moving(seed)
     for _ in range(80):
         at.happen()

@@ -148,11 +148,13 @@ def test_answer_to_an_abandoned_confirm_does_not_count_for_the_next() -> None:
 def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
     at.on_tick(0, LATE, frozenset(RING.owners(0)))
     out = at.on_request("a", Confirm([key], [0], [digest(held)]), 0, 0, 0)
-    (reply,) = [e.message for e in out + at.on_synced(99) if isinstance(e, SendReply)]
+    (reply,) = [
+        e.message for e in out + at.on_synced(at.replica.queue.last) if isinstance(e, SendReply)
+    ]
     return reply.same
 
 
-def test_an_owner_confirms_exactly_what_it_holds() -> None:
+def test_owner_agrees_to_remove_only_the_tombstone_that_it_holds() -> None:
     at = node(B, k=TOMBSTONE)
     assert confirm(at, TOMBSTONE) == [True]
     assert confirm(at, state(GONE, also_seen=[dot("b", 1)])) == [False]
@@ -318,12 +320,12 @@ def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
         assert needed in ticks
 
 
-def test_old_life_of_a_key_is_not_resumed_after_a_reap() -> None:
-    """A backup restores life 1, and life 2 is reaped from the clock. Neither may mint again."""
+def test_old_key_epoch_of_a_key_is_not_resumed_after_a_reap() -> None:
+    """A backup restores key epoch 1, and 2 is removed from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
     held = state(live, also_seen=[dot("a", 1, key_epoch=1), dot("a", 1, key_epoch=2)])
     at = node(k=held)
-    # This node began both lives.
+    # This node began both key epochs.
     assert [at.replica.dots.next_key_epoch()[-1] for _ in range(2)] == [1, 2]
     writers = writer("a", key_epoch=2)
     reap = Reap([b"k"], [0], [digest(held)], [writers])

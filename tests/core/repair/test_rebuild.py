@@ -71,7 +71,7 @@ class World:
         return Copied(keys, states, self.page, node not in self.unsure)
 
 
-def test_doubted_partition_is_proved_after_merging_enough_owners() -> None:
+def test_rebuild_ends_after_merging_the_data_of_enough_owners() -> None:
     world = World()
     world.held[world.others[0]] = {b"k%d" % i: b"v" for i in range(5)}
     world.held[world.others[1]] = {b"other": b"v"}
@@ -93,7 +93,7 @@ def test_rebuild_requests_carry_the_epoch_of_the_current_ring() -> None:
     assert first.epoch == third.epoch == world.ring.epoch_of(0)
 
 
-def test_single_sure_owner_is_enough_if_w_equals_n() -> None:
+def test_rebuild_needs_one_complete_owner_if_w_equals_n() -> None:
     world = World(n=3, w=3)
     world.tick()
     world.tick()
@@ -101,7 +101,7 @@ def test_single_sure_owner_is_enough_if_w_equals_n() -> None:
     assert not world.doubted
 
 
-def test_owner_in_doubt_does_not_prove_a_partition_complete() -> None:
+def test_incomplete_owner_does_not_suffice_for_a_rebuild() -> None:
     """Two owners lost their disks, and the only complete owner is unreachable."""
     world = World(n=3, w=3)
     unsure, sure = world.others
@@ -116,7 +116,7 @@ def test_owner_in_doubt_does_not_prove_a_partition_complete() -> None:
     assert not world.doubted
 
 
-def test_owners_all_in_doubt_prove_a_partition_once_all_are_reachable() -> None:
+def test_rebuild_from_incomplete_owners_needs_all_of_them() -> None:
     world = World(n=3, w=2)
     world.unsure.update(world.others)
     world.held[world.others[1]] = {b"k": b"v"}
@@ -129,7 +129,7 @@ def test_owners_all_in_doubt_prove_a_partition_once_all_are_reachable() -> None:
     assert not world.doubted
 
 
-def test_owner_that_becomes_sure_is_read_again(
+def test_rebuild_reads_an_owner_again_once_its_copy_is_complete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """During the first read, the owner may have received keys that belong on earlier pages."""
@@ -162,13 +162,13 @@ def test_owner_still_in_doubt_is_not_copied_again() -> None:
     assert len(world.asked) == asked + 1
 
 
-def test_partition_with_a_single_copy_is_proved_without_comparison() -> None:
+def test_rebuild_of_the_only_copy_ends_at_once() -> None:
     world = World(n=1, w=1)
     world.tick()
     assert not world.doubted
 
 
-def test_silent_owner_proves_nothing_and_is_asked_again_after_a_pause() -> None:
+def test_rebuild_retries_a_silent_owner_after_a_pause() -> None:
     world = World()
     world.silent.update(world.others)
     world.tick()
@@ -243,7 +243,7 @@ def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, PAUSE_S) == [asked]
 
 
-def test_partition_is_not_proved_before_merged_data_is_fsynced() -> None:
+def test_rebuild_does_not_end_before_its_data_is_fsynced() -> None:
     world = World(n=1, w=1)
     (barrier,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     assert barrier == MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True))

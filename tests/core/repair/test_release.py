@@ -1,4 +1,4 @@
-"""Tests that the giver of a slot keeps its copy until the receiver has taken over, at N = 1."""
+"""Tests that the source of a slot keeps its copy until the target has taken over, at N = 1."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_source_keeps_its_copy_and_cannot_be_removed_until_the_target_confirms()
     assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_seal() -> None:
+def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_commit() -> None:
     at = published()
     at.away = frozenset({B})
     at.run()
@@ -36,7 +36,7 @@ def test_copy_goes_to_the_replacement_of_a_target_that_died_after_the_seal() -> 
     assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].source.is_idle
 
 
-def test_copy_goes_again_to_a_target_that_lost_its_disk_after_the_seal() -> None:
+def test_copy_goes_again_to_a_target_that_lost_its_disk_after_the_commit() -> None:
     at = published()
     at.disks[B], at.granted[B] = [{}], {}
     at.start(B)

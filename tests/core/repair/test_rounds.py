@@ -45,7 +45,7 @@ def pairs(schedule: list[ComparisonTask]) -> set[tuple[int, bytes]]:
 LED = {(0, B), (0, C), (1, B), (1, C), (3, C)}
 
 
-def test_first_of_two_owners_starts_a_comparison_every_repair_s() -> None:
+def test_first_of_two_owners_starts_a_merkle_comparison_every_repair_s() -> None:
     of = rounds()
     assert taken(of, QUIET_MS - 2) == []  # hints get time to be delivered first
     assert of.oldest_ms == NEVER
@@ -71,7 +71,7 @@ def test_returning_owner_is_compared_soon_by_all_other_owners() -> None:
     assert taken(of, 20_000) == []
 
 
-def test_comparison_begun_before_an_outage_is_repeated_after_it() -> None:
+def test_merkle_comparison_begun_before_an_outage_is_repeated_after_it() -> None:
     of = rounds()
     of.on_tick(QUIET_MS, NOBODY)
     task = of.next()
@@ -81,7 +81,7 @@ def test_comparison_begun_before_an_outage_is_repeated_after_it() -> None:
     assert (task.partition, task.node) in pairs(taken(of, 9_000))
 
 
-def test_failed_comparison_is_retried_after_a_pause() -> None:
+def test_failed_merkle_comparison_is_retried_after_a_pause() -> None:
     of = rounds()
     assert pairs(taken(of, QUIET_MS, done=False)) == LED
     assert of.oldest_ms == NEVER
@@ -90,7 +90,7 @@ def test_failed_comparison_is_retried_after_a_pause() -> None:
     assert of.oldest_ms == QUIET_MS + AGAIN_MS
 
 
-def test_comparisons_alternate_between_the_other_owners() -> None:
+def test_merkle_comparisons_alternate_between_the_other_owners() -> None:
     of = rounds()
     of.on_tick(QUIET_MS, NOBODY)
     nodes = []
@@ -102,7 +102,7 @@ def test_comparisons_alternate_between_the_other_owners() -> None:
     assert nodes in ([B, C, B, C], [C, B, C, B])
 
 
-def test_demanded_comparison_starts_at_once_with_reachable_owners() -> None:
+def test_requested_repair_starts_at_once_with_reachable_owners() -> None:
     of = rounds()
     taken(of, QUIET_MS)
     of.on_tick(3_000, frozenset({B}))
@@ -117,7 +117,7 @@ def test_demanded_comparison_starts_at_once_with_reachable_owners() -> None:
     assert (of.demanded, of.failed) == (0, 2)
 
 
-def test_demanded_comparison_counts_as_awaited_until_it_has_ended() -> None:
+def test_requested_repair_is_urgent_until_it_has_ended() -> None:
     of = rounds()
     assert not of.is_urgent
     of.on_demand([3], NOBODY)
@@ -131,7 +131,7 @@ def test_demanded_comparison_counts_as_awaited_until_it_has_ended() -> None:
     assert not of.is_urgent
 
 
-def test_failed_demanded_comparison_is_counted_and_not_repeated() -> None:
+def test_failed_requested_repair_is_counted_and_not_repeated() -> None:
     of = rounds()
     taken(of, QUIET_MS)
     of.on_demand([3], NOBODY)
@@ -140,7 +140,7 @@ def test_failed_demanded_comparison_is_counted_and_not_repeated() -> None:
     assert taken(of, 3_001) == []
 
 
-def test_demanded_comparisons_continue_after_the_ring_changes() -> None:
+def test_requested_repairs_continue_after_the_ring_changes() -> None:
     of = rounds()
     assert of.on_demand([0, 1, 3], NOBODY) == []
     under_way = of.next()
@@ -167,7 +167,7 @@ _rings = st.lists(st.lists(_owners, min_size=4, max_size=4), min_size=2, max_siz
 
 
 @given(_rings, st.randoms(use_true_random=False))
-def test_ring_changes_keep_one_turn_and_its_time_per_owner_pair(
+def test_ring_change_keeps_the_anti_entropy_schedule_of_each_owner_pair(
     changes: list[list[tuple[bytes, ...]]], chance: Any
 ) -> None:
     """After each ring change, the queues match ones rebuilt from the remaining owner pairs."""

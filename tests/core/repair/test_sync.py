@@ -103,7 +103,7 @@ def test_equal_copies_cost_one_round_trip() -> None:
     assert world.nodes[A].sync.status()["comparisons"] == 1
 
 
-def test_comparison_transfers_only_the_key_that_differs() -> None:
+def test_merkle_comparison_transfers_only_the_key_that_differs() -> None:
     same = {b"%d" % i: OLD for i in range(100)}
     world = pair({**same, b"k": NEW}, {**same, b"k": OLD})
     world.tick(A)
@@ -123,7 +123,7 @@ def test_comparison_transfers_only_the_key_that_differs() -> None:
     ],
     ids=["pulled", "all pushed", "both", "newer there", "siblings"],
 )
-def test_both_owners_hold_the_merged_state_after_a_comparison(
+def test_both_owners_hold_the_merged_state_after_a_merkle_comparison(
     a: Held, b: Held, kinds: list[str]
 ) -> None:
     wanted = dict(a)
@@ -135,7 +135,7 @@ def test_both_owners_hold_the_merged_state_after_a_comparison(
     assert world.held(A) == world.held(B) == wanted
 
 
-def test_comparison_detects_different_values_with_equal_clocks() -> None:
+def test_merkle_comparison_detects_different_values_with_equal_clocks() -> None:
     one = {b"k": state(version(dot("a", 1), b"one"))}
     other = {b"k": state(version(dot("a", 1), b"two"))}
     world = pair(one, other)
@@ -149,7 +149,7 @@ _contents = st.dictionaries(_keys, _states)
 
 
 @given(_contents, _contents, _contents)
-def test_all_owners_hold_the_merged_state_after_their_comparisons(
+def test_all_owners_hold_the_merged_state_after_their_merkle_comparisons(
     a: Held, b: Held, c: Held
 ) -> None:
     wanted: Held = {}
@@ -194,7 +194,7 @@ def test_page_hashes_a_bounded_number_of_bytes() -> None:
     assert (page.keys, page.last) == ([b"2"], True)
 
 
-def test_tick_tries_only_one_partition_if_comparisons_fail() -> None:
+def test_tick_tries_only_one_partition_if_merkle_comparisons_fail() -> None:
     ring = Ring(3, 2, tuple(Member(n, n.decode()[:1]) for n in (A, B)), (A, B) * 3)
     settings = Settings(n=2, r=1, w=1, partitions=3, times=Times(repair_s=10.0))
     replica = Replica(A, settings, [{b"k": OLD} for _ in range(3)], frozenset(range(3)))
@@ -222,7 +222,7 @@ def test_repair_stays_within_its_budget_of_bytes_per_second() -> None:
 
 
 @pytest.mark.parametrize("lost", [Compare, CompareSubtrees, Enumerate, Fetch, Merge])
-def test_comparison_with_a_lost_message_is_retried_after_a_pause(lost: type[Any]) -> None:
+def test_merkle_comparison_with_a_lost_message_is_retried_after_a_pause(lost: type[Any]) -> None:
     world = pair({b"k": OLD}, {b"k": OTHER})
     world.lost = lost
     world.tick(A)
@@ -245,7 +245,7 @@ def test_comparison_with_a_lost_message_is_retried_after_a_pause(lost: type[Any]
         None,
     ],
 )
-def test_invalid_answer_ends_the_comparison(reply: Any) -> None:
+def test_invalid_answer_ends_the_merkle_comparison(reply: Any) -> None:
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     world.now_ms += 1100
@@ -265,7 +265,7 @@ def test_invalid_answer_ends_the_comparison(reply: Any) -> None:
         Enumerated([b""], [bytes(16)], [1], True),
     ],
 )
-def test_malformed_page_ends_the_comparison(page: Enumerated) -> None:
+def test_malformed_page_ends_the_merkle_comparison(page: Enumerated) -> None:
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     world.now_ms += 1100
@@ -290,7 +290,7 @@ def test_unhashed_tree_is_requested_again_at_the_next_tick() -> None:
     assert world.held(A) == {b"k": OLD}
 
 
-def test_comparison_with_an_owner_in_doubt_merges_but_is_repeated() -> None:
+def test_merkle_comparison_with_an_owner_in_doubt_merges_but_is_repeated() -> None:
     world = pair({b"k": OLD}, {b"l": OLD})
     world.nodes[B].replica.doubted = frozenset({0})
     world.tick(A)
@@ -301,14 +301,14 @@ def test_comparison_with_an_owner_in_doubt_merges_but_is_repeated() -> None:
     assert world.nodes[A].repair_status()["round_s"] is not None
 
 
-def test_owner_in_doubt_starts_no_comparison() -> None:
+def test_owner_in_doubt_starts_no_merkle_comparison() -> None:
     world = pair({b"k": OLD}, {})
     world.nodes[A].replica.doubted = frozenset({0})
     world.tick(A)
     assert world.sent == []
 
 
-def test_key_deleted_during_a_comparison_is_not_sent() -> None:
+def test_key_deleted_during_a_merkle_comparison_is_not_sent() -> None:
     """The comparison buffers no states, so it cannot send a key that was deleted meanwhile."""
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
@@ -343,7 +343,7 @@ def test_unlogged_key_is_sent_only_after_it_is_logged() -> None:
     assert node.repair_status()["round_s"] is not None
 
 
-def test_answer_to_a_hint_does_not_end_the_running_comparison() -> None:
+def test_answer_to_a_hint_does_not_end_the_running_merkle_comparison() -> None:
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     node.replica.hints.add(B, b"k", 0, len(OLD))
@@ -377,12 +377,12 @@ def asked(world: World, message: Any) -> Any:
         Enumerate(0, [1], "after"),  # type: ignore[arg-type]
     ],
 )
-def test_malformed_comparison_request_is_refused(message: Any) -> None:
+def test_malformed_merkle_comparison_request_is_refused(message: Any) -> None:
     answer = asked(pair({}, {}), message)
     assert isinstance(answer, Refused) and answer.code == Code.BAD_REQUEST
 
 
-def test_comparison_answer_waits_until_its_data_is_logged() -> None:
+def test_merkle_comparison_answer_waits_until_its_data_is_logged() -> None:
     world = pair({}, {})
     node = world.nodes[B]
     [record] = node.on_request("to", Merge([b"k"], [0], [OLD]), 0, 0, 0)

@@ -1,4 +1,4 @@
-"""Tests of rare cases in slot moves, at the giver and at the receiver.
+"""Tests of rare cases in slot transfers, at the source and at the target.
 
 Cases that random simulation finds quickly are in tests/sim/test_guards.py.
 
@@ -106,7 +106,7 @@ def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> No
 def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """After the last comparison, a repaired key would never reach the slot's receiver."""
+    """After the last comparison, a repaired key would never reach the slot's target."""
     at = Node(replica(A, known()), SETTINGS, known())
     merge = Merge([b"k"], [0], [HELD])
     at.source.closed = frozenset({0})
@@ -122,11 +122,11 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     assert at._waiting[0].to == LocalCaller(merge)
 
 
-# The giver.
+# The source.
 
 
 def test_doubted_partition_is_not_offered_to_its_target() -> None:
-    """The receiver would count as complete, although the giver may have lost writes."""
+    """The target would count as complete, although the source may have lost writes."""
     source = source_at(requested())
     source._replica.doubted = frozenset({0})
     assert source.on_tick(1000, frozenset()) == []
@@ -161,7 +161,7 @@ def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
 
 
 def test_inherited_partition_is_doubted() -> None:
-    """Even after a sealed move of that slot, the giver may have accepted more writes."""
+    """Even after a committed transfer of that slot, the source may have accepted more writes."""
     at = Node(replica(D, known()), SETTINGS, known(), {0: (FIRST, 1)})
     assert at.target.promised == {0} and 0 not in at.replica.doubted
     at.on_placement(known().learn(View(removals={A: D})))
@@ -193,13 +193,13 @@ def test_partition_is_not_doubted_once_its_promise_is_on_disk() -> None:
 
 
 def answer_of(question: Any) -> Any:
-    """Return the answer of a receiver that already has all of the giver's data."""
+    """Return the answer of a target that already has all of the source's data."""
     if isinstance(question, Offer):
         return Offered(b"token")
     return TransferCommitted() if isinstance(question, CommitTransfer) else Compared(b"", False)
 
 
-def test_slot_sealed_during_another_publication_is_published_next() -> None:
+def test_slot_committed_during_another_publication_is_published_next() -> None:
     """The end of one publication must not mark a slot as given away that it did not include."""
     source = source_at(requested())
     asked = source.on_tick(1000, frozenset())
@@ -225,7 +225,7 @@ def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
     assert source.on_tick(1000, frozenset()) == [], "the slot is not published"
 
 
-# The receiver.
+# The target.
 
 
 def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
@@ -246,8 +246,8 @@ def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
     assert taker.on_offer("a", Offer(0, FIRST, 1), 0) == [Reply("a", ALREADY_OWNED)]
 
 
-def test_seal_is_refused_if_another_offer_followed() -> None:
-    """The receiver now has the second giver's data, which may differ from the first giver's."""
+def test_commit_is_refused_if_another_offer_followed() -> None:
+    """The target now has the second source's data, which may differ from the first source's."""
     taker = target(requested())
     (first,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     taker.on_offer("b", Offer(0, 1, 1), 0)

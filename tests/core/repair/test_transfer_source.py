@@ -1,4 +1,4 @@
-"""Tests of giving slots away. The giver stays the only owner until the receiver has all data."""
+"""Tests of giving slots away. The source stays the only owner until the target has all data."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ from tests.core.transfers import (
 TO_B = {0: transfer_request(B)}
 MANY = keys(3 * PAGE_KEYS)
 
-COMMITS_OF_A_TRANSFER = 2  # one seals the move, and one asks the receiver to confirm it
+COMMITS_OF_A_TRANSFER = 2  # one commits the transfer, and one asks the target to confirm it
 
 
 def world(count: int = 20, **known: Any) -> World:
@@ -67,7 +67,7 @@ def world(count: int = 20, **known: Any) -> World:
 
 
 def closed(world: World) -> World:
-    """Run the move until A has closed the partition and waits for the answer to its Seal."""
+    """Run the transfer until A has closed the partition and waits for the answer to its commit."""
     world.slow = {B}
     while "CommitTransfer" not in world.kinds:
         world.tick(A)
@@ -167,7 +167,7 @@ def test_target_that_is_still_hashing_is_asked_once_per_tick(
 
 
 def questions_of(source: World, others: int, asks: bool) -> dict[bool, list[int]]:
-    """Run a move with 100 ms per answer, and return its send times while open and while closed."""
+    """Run a transfer with 100 ms per answer. Return its send times while open and while closed."""
     sent: dict[bool, list[int]] = {False: [], True: []}
 
     def busy(message: Any) -> None:
@@ -252,7 +252,7 @@ def test_sources_share_the_time_of_each_machine_that_they_use(
 
 
 def test_source_alternates_between_its_targets() -> None:
-    """Otherwise all givers might begin with the same receiver, each at its full speed."""
+    """Otherwise all sources might begin with the same target, each at its full speed."""
     requests = {slot: transfer_request(B if slot < 32 else C) for slot in range(64)}
     at = World(Ring(64, 1, MEMBERS, (A,) * 64), {}, transfer_requests=requests)
     at.run()
@@ -269,7 +269,7 @@ def test_ring_of_many_partitions_publishes_more_slots_together() -> None:
 def test_partition_written_faster_than_sent_moves_without_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With pauses, too many changes would remain at closing, and the move would never finish."""
+    """With pauses, too many changes would remain at closing, and the transfer would never end."""
     monkeypatch.setattr("dynamo_ray.core.repair.transfer_source.MAX_CLOSED_MS", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
@@ -364,7 +364,7 @@ def while_another_is_copied() -> World:
     return at
 
 
-def test_ready_partition_takes_writes_while_another_is_copied() -> None:
+def test_copied_partition_takes_writes_while_another_is_copied() -> None:
     at = while_another_is_copied()
     assert not at.nodes[A].source.closed and isinstance(at.put(A, b"new"), Minted)
     at.advance(C)
@@ -372,7 +372,7 @@ def test_ready_partition_takes_writes_while_another_is_copied() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
 
 
-def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
+def test_copied_partition_moves_alone_once_many_keys_have_changed() -> None:
     """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
     for number in range(2 * MAX_CHANGED_KEYS):
@@ -382,8 +382,8 @@ def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
     assert len(at.disks[B][0]) == 5 + 2 * MAX_CHANGED_KEYS
 
 
-def test_restarted_target_is_offered_a_ready_partition_again() -> None:
-    """The receiver restarts unnoticed while the slot waits, which invalidates the first offer."""
+def test_restarted_target_is_offered_a_copied_partition_again() -> None:
+    """The target restarts unnoticed while the slot waits, which invalidates the first offer."""
     at = while_another_is_copied()
     at.start(B)
     at.run(SILENCE_MS // TICK_MS)
@@ -392,7 +392,7 @@ def test_restarted_target_is_offered_a_ready_partition_again() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and at.disks[B][0] == keys(5)
 
 
-def test_ready_partition_moves_even_after_its_session_has_expired() -> None:
+def test_copied_partition_moves_even_after_its_session_has_expired() -> None:
     at = while_another_is_copied()
     for _ in range(3):
         at.tick(B, passed_ms=SESSION_MS)
@@ -401,8 +401,8 @@ def test_ready_partition_moves_even_after_its_session_has_expired() -> None:
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
 
 
-def test_sealed_slot_is_published_without_a_slow_one_after_timeout() -> None:
-    """One receiver's slow disk must not keep the other receiver's partition closed."""
+def test_committed_slot_is_published_without_a_slow_one_after_timeout() -> None:
+    """One target's slow disk must not keep the other target's partition closed."""
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -433,14 +433,14 @@ def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
 
 
 def test_transfer_keeps_other_keys_of_the_target() -> None:
-    """The receiver must have all of the giver's keys, but may have others too."""
+    """The target must have all of the source's keys, but may have others too."""
     at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
     at.run(10)
     assert at.published and at.disks[B][0] == {**keys(3), b"other": value_of(9)}
     assert "Fetch" not in at.kinds
 
 
-# A slot is published only after the receiver has all its data.
+# A slot is published only after the target has all its data.
 
 
 def test_slot_is_published_only_after_its_target_has_fsynced_it() -> None:
@@ -490,14 +490,14 @@ def written_late(at: World) -> World:
     return at
 
 
-def test_last_comparison_waits_until_earlier_writes_are_logged() -> None:
+def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_logged() -> None:
     at = written_late(world(0))
     at.advance(A)
     at.run(3)
     assert b"late" in at.disks[B][0] and at.published
 
 
-def test_last_comparison_waits_until_earlier_writes_are_hashed(
+def test_final_sync_of_a_transfer_waits_until_earlier_writes_are_hashed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     at = written_late(world(0))
@@ -510,7 +510,7 @@ def test_last_comparison_waits_until_earlier_writes_are_hashed(
     assert b"late" in at.disks[B][0] and at.published
 
 
-def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
+def test_partition_is_not_committed_if_its_last_keys_are_lost() -> None:
     at = written_late(world(0))
     at.lost = (Merge,)
     at.advance(A)
@@ -524,7 +524,7 @@ def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
 # Failed moves are retried.
 
 
-def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
+def test_closed_partition_reopens_if_its_commit_is_not_answered() -> None:
     at = closed(world())
     at.tick(A, passed_ms=MAX_CLOSED_MS - 2 * 100)
     assert code_of(at.put(A, b"k")) == Code.NOT_READY
@@ -533,8 +533,8 @@ def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
     assert at.owners() == {A} and not at.published
 
 
-def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
-    """The receiver lacks the writes since the reopening, so publishing would lose them."""
+def test_answer_to_a_commit_is_ignored_after_the_partition_reopened() -> None:
+    """The target lacks the writes since the reopening, so publishing would lose them."""
     at = closed(world())
     at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
     assert isinstance(at.put(A, b"new"), Minted)
@@ -614,7 +614,7 @@ def test_slot_is_not_published_if_the_disk_of_its_source_is_full() -> None:
 
 
 def test_doubted_partition_is_not_transferred() -> None:
-    """The giver may lack acknowledged writes, but the receiver would count as complete."""
+    """The source may lack acknowledged writes, but the target would count as complete."""
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
     at.run(40)
@@ -640,12 +640,12 @@ def test_restarted_target_gets_the_keys_that_it_lost() -> None:
     at = closed(world())
     at.start(B)
     at.slow = set()
-    at.run(60)  # the Seal was lost in the restart and is never answered
+    at.run(60)  # the commit was lost in the restart and is never answered
     assert at.disks[B] == [keys(20)]
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-# Transfer requests that change during a move.
+# Transfer requests that change during a transfer.
 
 
 def test_cancelled_transfer_request_reopens_the_partition() -> None:
@@ -788,7 +788,7 @@ def with_target_that_knows_another_ring() -> World:
     return at
 
 
-def test_move_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
+def test_transfer_with_a_refused_epoch_is_retried_before_the_next_tick() -> None:
     at = with_target_that_knows_another_ring()
     at.tick(A)
     assert at.kinds == ["Offer"]

@@ -66,7 +66,7 @@ def test_owner_refuses_the_offer_of_a_second_copy() -> None:
     assert code_of(at.ask(B, FIRST)) == Code.BAD_REQUEST
 
 
-def test_slot_is_sealed_only_with_the_token_of_its_offer() -> None:
+def test_slot_is_committed_only_with_the_token_of_its_offer() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     assert code_of(at.ask(B, commit(FIRST, b"another"))) == Code.NOT_READY
@@ -75,7 +75,7 @@ def test_slot_is_sealed_only_with_the_token_of_its_offer() -> None:
     assert at.granted[B] == {0: (0, 1)}
 
 
-def test_a_later_offer_makes_the_earlier_one_void() -> None:
+def test_later_transfer_offer_invalidates_the_earlier_one() -> None:
     at = World(SHARED, {})
     first, second = offered(at, C, FIRST), offered(at, C, SECOND)
     assert code_of(at.ask(C, commit(FIRST, first))) == Code.NOT_READY
@@ -112,8 +112,8 @@ def test_target_takes_a_partition_from_only_one_of_two_sources() -> None:
     assert sorted(at.placements[D].ring.owners(0)) in ([A, C], [B, C])
 
 
-def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
-    """This holds at any durability level, as the giver deletes its copy (rule durable-release)."""
+def test_commit_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
+    """This holds at any durability level, as the source deletes its copy (rule durable-release)."""
     at = World(ALONE, {})
     token, node, epoch = offered(at, B), at.nodes[B], at.placements[B].ring.epoch_of(0)
     (record, *_) = node.on_request(CLIENT, Merge([b"k"], [0], [value_of(1)]), 0, 0, 0, epoch)
@@ -124,21 +124,21 @@ def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
     assert node.on_synced(record.position) == [SendReply(CLIENT, TransferCommitted())]
 
 
-def test_node_that_became_an_owner_since_the_offer_refuses_the_seal() -> None:
+def test_node_that_became_an_owner_since_the_offer_refuses_the_commit() -> None:
     at = World(SHARED, {})
     token = offered(at, C, SECOND)
     at.learn(C, View(slots={0: Slot(1, C)}))
     assert code_of(at.ask(C, commit(SECOND, token))) == Code.BAD_REQUEST
 
 
-def test_seal_is_refused_if_the_promise_cannot_be_stored() -> None:
+def test_commit_is_refused_if_the_promise_cannot_be_stored() -> None:
     at = World(ALONE, {})
     token = offered(at, B)
     at.full = {B}
     assert code_of(at.ask(B, commit(FIRST, token))) == Code.READ_ONLY
 
 
-def test_a_promise_outlives_a_restart() -> None:
+def test_target_keeps_a_committed_transfer_across_a_restart() -> None:
     at = World(SHARED, {C: [keys(3)]})
     at.ask(C, commit(FIRST, offered(at, C)))
     at.start(C)
@@ -218,7 +218,7 @@ def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
 
 
 def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
-    """After a failed move or a replacement, the stray copies may be the only ones."""
+    """After a failed transfer or a replacement, the stray copies may be the only ones."""
     at = World(SHARED, {C: [keys(3)]})
     at.away = frozenset({B})
     at.run(3)
@@ -228,7 +228,7 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
     assert at.held(B) == keys(3) and at.held(C) == {} == at.disks[C][0]
 
 
-def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
+def test_copies_of_a_slot_lost_without_transfer_count_as_strays() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
     assert node.strays == 0
@@ -238,7 +238,7 @@ def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
     assert node.strays == 0
 
 
-def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:
+def test_transferred_copies_are_deleted_without_being_sent_again() -> None:
     at = World(ALONE, {A: [keys(3)]}, transfer_requests={0: transfer_request(B)})
     while not at.published:
         at.tick()
@@ -250,7 +250,7 @@ def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:
 
 
 def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
-    """With N = 1, the giver's leftover copy is the last one and must not be deleted."""
+    """With N = 1, the source's leftover copy is the last one and must not be deleted."""
     at = moved()
     at.away = frozenset({B})
     at.learn(A, View(removals={B: C}))
@@ -260,7 +260,7 @@ def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
 
 
 def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
-    """The giver relies on these copies, although they first arrived as hints for another owner."""
+    """The source relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):
         at.nodes[C].replica.hints.add(B, key, 0, 10)
@@ -304,7 +304,7 @@ def test_copies_are_kept_while_their_slot_is_offered() -> None:
 
 
 def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
-    """A restarted giver can then reuse the keys that it had already sent."""
+    """A restarted source can then reuse the keys that it had already sent."""
     at = World(ALONE, {B: [keys(3)], C: [keys(3)]})
     at.learn(B, View(transfer_requests={0: transfer_request(B)}))
     at.run(3)
@@ -327,7 +327,7 @@ def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
 
 
 @pytest.mark.parametrize("is_owner", [True, False])
-def test_target_expects_owned_and_offered_partitions(is_owner: bool) -> None:
+def test_node_keeps_the_data_of_owned_and_incoming_partitions(is_owner: bool) -> None:
     at = World(ALONE, {})
     node = A if is_owner else B
     assert at.nodes[node].target.must_keep(0) == is_owner

@@ -21,7 +21,7 @@ def test_merge_with_a_corrupt_state_is_refused_and_stores_nothing(bad, held, hin
     assert at.held(A) == held == at.disks[A][0]
 
 
-def test_corrupt_state_does_not_spread_by_a_move() -> None:
+def test_corrupt_state_does_not_spread_by_a_transfer() -> None:
     def corrupt(message) -> None:
         if isinstance(message, Merge):
             message.states[0] = message.states[0][:-1]

@@ -64,7 +64,7 @@ def test_uncompared_and_empty_partitions_have_no_merkle_tree() -> None:
     assert not forest._trees
 
 
-def test_marks_of_changed_keys_are_processed_at_their_limit() -> None:
+def test_merkle_tree_bounds_its_backlog_of_changed_keys() -> None:
     forest = MerkleForest([{b"k": STATE}])
     root(forest)
     for _ in range(MAX_DIRTY_KEYS):

@@ -32,11 +32,11 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pages, "COPY_KEYS", size)
         patch.setattr(pages, "SCAN_KEYS", size)
-        reading = of(*held)
-        of_partition = reading.maps[0]
+        reader = of(*held)
+        of_partition = reader.maps[0]
         after, read, due = b"", list[bytes](), set[bytes]()
         while True:
-            page = page_of(reading, "co", (Scan if is_scan else Copy)(0, after), 1 << 20).message
+            page = page_of(reader, "co", (Scan if is_scan else Copy)(0, after), 1 << 20).message
             assert is_ascending(after, page.keys) and page.complete
             read += page.keys
             if len(page.keys) < page.size:
@@ -45,7 +45,7 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
             of_partition.update(dict.fromkeys(come, HELD))
             for key in go:
                 of_partition.pop(key, None)
-            reading.key_index.on_changed([0] * (len(come) + len(go)), [*come, *go])
+            reader.key_index.on_changed([0] * (len(come) + len(go)), [*come, *go])
             # Keys added after this page must appear on a later one, as this may be their only copy.
             due |= {key for key in come - go if key > after}
     assert len(set(read)) == len(read)
@@ -58,18 +58,18 @@ def test_partition_is_sorted_once_per_paged_read(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(
         key_index, "sorted", lambda keys: sorts.append(1) or sorted(keys), raising=False
     )
-    reading = of(*(b"%03d" % i for i in range(100)))
+    reader = of(*(b"%03d" % i for i in range(100)))
     after = b""
-    while page := page_of(reading, "co", Copy(0, after), 1 << 20).message.keys:
+    while page := page_of(reader, "co", Copy(0, after), 1 << 20).message.keys:
         after = page[-1]
     assert len(sorts) == 1
 
 
 def test_abandoned_paged_read_hides_no_key_from_the_next_read() -> None:
-    reading = of(*(b"%03d" % i for i in range(300)))
-    held, orders = reading.maps[0], reading.key_index
-    page_of(reading, "co", Copy(0, b""), 1 << 20)
+    reader = of(*(b"%03d" % i for i in range(300)))
+    held, orders = reader.maps[0], reader.key_index
+    page_of(reader, "co", Copy(0, b""), 1 << 20)
     held.clear()
     held[b"after"] = HELD
     orders.on_changed([0] * 301, [*(b"%03d" % i for i in range(300)), b"after"])
-    assert page_of(reading, "co", Copy(0, b"150"), 1 << 20).message.keys == [b"after"]
+    assert page_of(reader, "co", Copy(0, b"150"), 1 << 20).message.keys == [b"after"]

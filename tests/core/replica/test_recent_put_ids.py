@@ -32,7 +32,7 @@ def test_put_id_is_remembered_until_it_expires() -> None:
     assert puts.get(put_id(2)) is None
 
 
-def test_an_undone_replacement_is_forgotten_in_both_generations() -> None:
+def test_put_id_is_forgotten_if_its_overwrite_is_rolled_back() -> None:
     puts = RecentPuts(keep_ms=100, most=10)
     puts.remember([(put_id(1), dot_bytes(1))])
     puts.on_tick(100)

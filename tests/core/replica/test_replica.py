@@ -454,7 +454,7 @@ def test_hints_found_by_recovery_are_loaded_if_their_copy_exists() -> None:
     assert node.hints.owners() == [B, C] and node.hints.of(b"gone") == b""
 
 
-def test_key_put_again_after_hint_delivery_begins_a_new_life() -> None:
+def test_key_put_again_after_hint_delivery_begins_a_new_key_epoch() -> None:
     node = replica()
     put(node, b"k", b"v1", hint_for=B, partition=FOREIGN, put_id=b"1")
     home = put(node, b"k", b"v2", hint_for=B, partition=FOREIGN, put_id=b"2")

@@ -48,7 +48,7 @@ def scan(
     learn: Callable[[FetchView], Placed] = lambda learn: pytest.fail("no node refused"),
     epoch: bytes = b"",
 ) -> tuple[Held, ScanDone]:
-    """Run a sweep to completion, and return the states found and the final effect."""
+    """Run a scan to completion, and return the states found and the final effect."""
     current, found, keys = PartitionScan(stand_ins, owners, epoch), {}, [b""]
     effects = current.start()
     while True:
@@ -67,7 +67,7 @@ def scan(
             effects = current.on_pages({ask.node: answer(ask) for ask in asks})
 
 
-def test_sweep_returns_each_key_once_with_its_merged_state() -> None:
+def test_scan_returns_each_key_once_with_its_merged_state() -> None:
     nodes = {
         b"s": {b"k3": state(3)},
         b"a": {b"k1": state(1), b"k2": state(1, 2), b"k3": state(1)},
@@ -107,7 +107,7 @@ def test_node_with_any_incomplete_page_is_reported_missing() -> None:
 
 
 @pytest.mark.parametrize("stand_ins", [[], [b"s"]])
-def test_sweep_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) -> None:
+def test_scan_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) -> None:
     assert scan(stand_ins, [b"a"], lambda ask: None) == (
         {},
         ScanDone(frozenset({b"a", *stand_ins})),
@@ -120,7 +120,7 @@ KEYS = st.binary(min_size=1, max_size=2)
 
 @settings(deadline=None)
 @given(st.dictionaries(KEYS, st.integers(1, 9), max_size=12), st.data())
-def test_key_delivered_to_its_owner_during_a_sweep_is_found(kept: dict[bytes, int], data) -> None:
+def test_key_delivered_to_its_owner_during_a_scan_is_found(kept: dict[bytes, int], data) -> None:
     """A stand-in may deliver a key to its owner and delete it between any two pages."""
     nodes: dict[bytes, Held] = {
         b"s": {key: state(writer) for key, writer in kept.items()},
@@ -152,7 +152,7 @@ def test_merged_pages_end_at_the_given_key() -> None:
 
 
 class Moving:
-    """Simulated nodes that move slots and deliver hints between the pages of a sweep.
+    """Simulated nodes that move slots and deliver hints between the pages of a scan.
 
     Each acknowledged write is on only one node. `told` maps each node to the latest ring that it
     knows.
@@ -228,7 +228,7 @@ class Moving:
 
 @settings(deadline=None, max_examples=300)
 @given(st.integers())
-def test_partition_that_changes_hands_during_a_sweep_is_read_whole(seed: int) -> None:
+def test_partition_that_changes_hands_during_a_scan_is_read_whole(seed: int) -> None:
     moving = Moving(Random(seed))
     wanted = moving.held()
     found, swept = scan([b"c", b"d"], [b"a", b"b"], moving.answer, moving.learn, b"ab")
@@ -236,7 +236,7 @@ def test_partition_that_changes_hands_during_a_sweep_is_read_whole(seed: int) ->
     assert all(merge(found[key], one) == found[key] for key, one in wanted.items())
 
 
-def test_sweep_resumes_after_the_last_found_key_if_owners_change() -> None:
+def test_scan_resumes_after_the_last_found_key_if_owners_change() -> None:
     held = {b"%d" % i: state(1) for i in range(6)}
     asked: list[RequestPage] = []
 

@@ -58,7 +58,9 @@ def span(
 
 @settings(max_examples=300)
 @given(st.integers(0, 2**32), st.integers(1, 12))
-def test_search_finds_each_acknowledged_key_once_if_r_owners_answer(seed: int, most: int) -> None:
+def test_prefix_listing_finds_each_acknowledged_key_once_if_r_owners_answer(
+    seed: int, most: int
+) -> None:
     rng, held, alive = Random(seed), Held({node: {} for node in NODES}), set[bytes]()
     for number in range(rng.randrange(40)):
         key = b"%s%d" % (rng.choice((b"a:", b"b:")), number)
@@ -95,7 +97,7 @@ def test_search_finds_each_acknowledged_key_once_if_r_owners_answer(seed: int, m
     assert all(a < b for a, b in pairwise(found))
 
 
-def test_search_counts_partitions_with_too_few_answers() -> None:
+def test_prefix_listing_counts_partitions_with_too_few_answers() -> None:
     """Two of five nodes are down, which leaves some partitions with a single owner."""
     away = NODES[:2]
     with_one = sum(len({*RING.owners(p)} - {*away}) < 2 for p in range(16))
@@ -109,8 +111,8 @@ def test_search_counts_partitions_with_too_few_answers() -> None:
 RANGE = Range(b"", b"", 9)
 
 
-def test_search_asks_all_nodes_again_after_owners_change() -> None:
-    """Otherwise, the giver and the receiver of one slot could count as two owners."""
+def test_prefix_listing_asks_all_nodes_again_after_owners_change() -> None:
+    """Otherwise, the source and the target of one slot could count as two owners."""
     new = reclaim(RING, [*MEMBERS, Member(b"newcomer", "new")])
     asked: list[tuple[bytes, bytes | None]] = []
 
@@ -141,7 +143,7 @@ def test_outdated_node_is_asked_again_alone_and_finally_given_up() -> None:
     assert asked == [*NODES, *behind], "after one retry, the other nodes suffice"
 
 
-def test_search_ends_with_the_received_pages_on_timeout() -> None:
+def test_prefix_listing_ends_with_the_received_pages_on_timeout() -> None:
     ranging = PrefixListing(RANGE, NEEDED, NOW_MS, RING, NODES[:1])
     asks = ranging.start()
     assert [ask.node for ask in asks if isinstance(ask, RequestPage)] == NODES[1:]
@@ -152,7 +154,7 @@ def test_search_ends_with_the_received_pages_on_timeout() -> None:
     assert isinstance(late, KeyPage) and late.keys == [b"k"] and late.incomplete
 
 
-def test_search_does_not_wait_for_slow_nodes_once_r_owners_answer() -> None:
+def test_prefix_listing_does_not_wait_for_slow_nodes_once_r_owners_answer() -> None:
     ranging = PrefixListing(RANGE, NEEDED, NOW_MS, RING, ())
     ranging.start()
     told = {node: page({}, RANGE) for node in NODES}

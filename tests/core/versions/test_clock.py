@@ -28,11 +28,11 @@ def test_empty_clock_and_zero_counter_cover_no_event() -> None:
     assert not EMPTY.covers(Dot(A, 1))
 
 
-def test_two_lives_of_one_node_are_two_writers() -> None:
+def test_two_key_epochs_of_one_node_are_two_writers() -> None:
     assert not clock({writer("a", key_epoch=1): 9}).covers(dot("a", 1, key_epoch=2))
 
 
-def test_writer_id_has_30_bytes_with_node_incarnation_and_life() -> None:
+def test_writer_id_has_30_bytes_with_node_incarnation_and_key_epoch() -> None:
     one = writer_id(node_id("a"), incarnation(7), 3)
     assert len(one) == 30
     assert writer_text(one).startswith("6161616161616161#")

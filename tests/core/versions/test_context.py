@@ -1,4 +1,4 @@
-"""Tests of context tokens, which are valid only for the key and cluster that sealed them."""
+"""Tests of context tokens, which are valid only for the key and cluster that signed them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEYS = ContextKeys(CLUSTER, [OLD])
 SEEN = seen(dot("a", 1), dot("b", 3))
 
 
-def test_a_token_opens_for_the_key_it_was_sealed_for() -> None:
+def test_a_token_opens_for_the_key_it_was_signed_for() -> None:
     assert KEYS.open(b"cart", KEYS.token(b"cart", SEEN)) == SEEN
     assert KEYS.open(b"cart", KEYS.token(b"cart", EMPTY_CLOCK)) == EMPTY_CLOCK
 

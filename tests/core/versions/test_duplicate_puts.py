@@ -72,7 +72,7 @@ def test_put_that_replaced_the_second_mint_also_replaces_the_first(order: tuple[
     assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
 
 
-def test_mark_hides_the_first_mint_after_the_second_was_replaced() -> None:
+def test_duplicate_marker_hides_the_first_mint_after_the_second_was_replaced() -> None:
     after = replaced_by(SECOND)
     assert marked_puts(decode(after).clock) == {STORED}
     assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
@@ -97,13 +97,13 @@ def test_puts_that_each_replaced_the_other_are_not_both_lost() -> None:
     assert set(read(merge(left, beside)).values()) == {b"old", b"beside"}, "the value stays visible"
 
 
-def test_puts_that_are_no_repeats_stay_siblings() -> None:
+def test_distinct_concurrent_puts_stay_siblings() -> None:
     stored = b"another put....."
     other = with_mark(state(version(dot("b", 1), b"old", stored)), mark_of(PUT, stored))
     assert len(read(merge(FIRST, other))) == 2
 
 
-def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
+def test_duplicate_of_a_deleted_put_shows_no_value() -> None:
     """The key counts as dead, and pruning its clock does not bring the value back."""
     deleted = mint(None, dot("c", 1), clock_of(SECOND), body(None)).state
     held = merge(deleted, FIRST)
@@ -114,7 +114,7 @@ def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 
 
-def test_clock_keeps_only_the_newest_marks_of_absent_puts() -> None:
+def test_clock_keeps_only_the_newest_duplicate_markers_of_absent_puts() -> None:
     held = SECOND
     for number in range(MAX_IDLE_MARKS + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
@@ -137,7 +137,7 @@ _marks = st.lists(st.integers(0, 3), max_size=3)
 @given(
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), _marks), min_size=2, max_size=6)
 )
-def test_copies_with_marks_converge_when_merged_repeatedly(told: list) -> None:
+def test_copies_with_duplicate_markers_converge_when_merged_repeatedly(told: list) -> None:
     """This holds for any number of mints per put and any distribution of the marks."""
     copies, counts = [], dict.fromkeys("abc", 0)
     for node, number, marks in told:
@@ -161,7 +161,7 @@ def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
     return Mint([b"k"], [OWNED], [value], [None], [put_id], [0], again=True)
 
 
-def test_mint_with_the_again_flag_gets_a_mark() -> None:
+def test_mint_with_the_retry_flag_gets_a_duplicate_marker() -> None:
     node = replica(B)
     told = minted(node.on_mint("co", again(), NOW_MS))
     assert told.states == [node.maps[OWNED][b"k"]] and has_marks(told.states[0])
@@ -169,11 +169,11 @@ def test_mint_with_the_again_flag_gets_a_mark() -> None:
     assert marked_puts(decode(told.states[0]).clock) == {STORED}
 
 
-def test_ordinary_put_gets_no_mark() -> None:
+def test_ordinary_put_gets_no_duplicate_marker() -> None:
     assert not has_marks(put(replica(), b"k", b"v"))
 
 
-def test_put_recognised_by_its_mark_is_not_minted_again() -> None:
+def test_put_recognised_by_its_duplicate_marker_is_not_minted_again() -> None:
     node = replica(C)
     node.on_merge("co", merge_of(b"k", replaced_by(SECOND)))
     before = node.maps[OWNED][b"k"]
@@ -184,7 +184,7 @@ def test_put_recognised_by_its_mark_is_not_minted_again() -> None:
     assert read(merge(FIRST, beside)) == {dot("b", 2): b"newest"}, "the context covers the put"
 
 
-def test_second_mint_of_an_already_replaced_put_stays_hidden() -> None:
+def test_late_retry_does_not_bring_back_an_overwritten_value() -> None:
     """The node's first mint was already replaced when the second mint arrives with its mark."""
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))

@@ -44,7 +44,7 @@ def test_state_is_dead_once_all_its_versions_are_dead(
     assert dead_since_ms(held) == since_ms
 
 
-def test_is_alive_is_true_only_if_nothing_can_be_removed() -> None:
+def test_plain_value_has_no_garbage_to_collect() -> None:
     assert is_plain_value(state(VALUE))
     for other in (DELETED, EXPIRING, purged(EXPIRING)):
         assert not is_plain_value(state(other))

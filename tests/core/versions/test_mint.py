@@ -198,7 +198,7 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
-def test_own_dot_is_the_last_of_the_newest_life() -> None:
+def test_latest_dot_of_a_node_is_from_its_newest_key_epoch() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
         version(dot("a", 1, key_epoch=2), b"v"), version(dot("b", 7), b"w"), also_seen=[A1, A2, A3]

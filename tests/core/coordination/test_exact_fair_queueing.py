@@ -67,7 +67,7 @@ def test_small_request_starts_at_once_despite_a_long_queue() -> None:
     assert ask(at, "busy", b"k") == []
 
 
-def test_the_clients_take_turns() -> None:
+def test_queued_exact_requests_are_served_round_robin_by_client() -> None:
     at = coordinator()
     begun = ask(at, "first", *[KEYS[0]] * 100)
     for client in ("first", "first", "second", "second"):
@@ -80,7 +80,7 @@ def test_the_clients_take_turns() -> None:
     assert at.in_flight == 0
 
 
-def test_a_long_request_is_begun_group_by_group_and_answered_once() -> None:
+def test_large_batch_is_started_in_parts_and_answered_once() -> None:
     at = coordinator()
     begun = ask(at, "long", *KEYS)
     assert [call.message.keys for call in begun] == [[KEYS[0]], [KEYS[1]]]

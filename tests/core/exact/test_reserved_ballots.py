@@ -1,4 +1,4 @@
-"""Tests that promises without their own log record survive restarts and slot moves."""
+"""Tests that promises without their own log record survive restarts and slot transfers."""
 
 from __future__ import annotations
 
@@ -72,6 +72,7 @@ def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
     source, target = Disk(), Disk(D)
     assert source.ask(1) and source.ask(7)
     source.start()  # ballot 7 is forgotten; only the reserved range is on disk
+    source.owner.acceptor.closed = frozenset({0})
     page = VoteTransfer(source.owner.acceptor, 0, 1000).next(b"token", is_closed=True)
     target.do(on_transfer_registers(target.owner.acceptor, "g", page, 0, 1, 3))
     promised = target.owner.acceptor.register(0, b"k").promised
@@ -80,6 +81,7 @@ def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
 
 def move_slot(source: ExactOwner, target: Disk, generation: int) -> list[Any]:
     """Move slot 0 to `target`. Return the records with which it begins to vote."""
+    source.acceptor.closed = frozenset({0})
     page = VoteTransfer(source.acceptor, 0, 1000).next(b"token", is_closed=True)
     target.do(on_transfer_registers(target.owner.acceptor, "g", page, 0, generation, 3))
     return target.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, target.me)})))

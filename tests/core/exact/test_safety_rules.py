@@ -20,22 +20,22 @@ from tests.core.exact.breaks import BREAKS
 from tests.core.exact.stage import Stage, is_accept, is_last_page
 from tests.core.exact.world import World
 
-STORIES: dict[str, Any] = {}
+SCENARIOS: dict[str, Any] = {}
 LONG = 3000  # long enough for gossip, replacements and moves
 ID_RETENTION_MS = 1000
 
 
-def story(*rules: str) -> Any:
-    """Return a decorator that registers a function in STORIES as the scenario for these rules."""
+def scenario(*rules: str) -> Any:
+    """Return a decorator that registers a function in SCENARIOS as the scenario for these rules."""
 
     def enter(how: Any) -> Any:
-        STORIES.update(dict.fromkeys(rules, how))
+        SCENARIOS.update(dict.fromkeys(rules, how))
         return how
 
     return enter
 
 
-@story("an acceptor accepts nothing below what it promised")
+@scenario("an acceptor accepts nothing below what it promised")
 def late_accept(s: Stage) -> None:
     s.only(0, 1)
     s.holds = is_accept
@@ -48,7 +48,7 @@ def late_accept(s: Stage) -> None:
     s.get(0)
 
 
-@story("no ballot is promised twice")
+@scenario("no ballot is promised twice")
 def two_under_one_ballot(s: Stage) -> None:
     def accept_is_slow(source: Any, target: Any, message: Any) -> bool:
         if is_accept(source, target, message):
@@ -74,7 +74,7 @@ def two_under_one_ballot(s: Stage) -> None:
     s.get(1)
 
 
-@story("an answer waits for the fsync of all that it shows")
+@scenario("an answer waits for the fsync of all that it shows")
 def power(s: Stage) -> None:
     s.slow_disks = {0, 1, 2}
     s.put(0, b"x")
@@ -84,7 +84,7 @@ def power(s: Stage) -> None:
     s.get(0)
 
 
-@story("whoever may have forgotten votes begins a new line")
+@scenario("an acceptor that may have lost votes recovers them first")
 def damage(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
@@ -94,7 +94,7 @@ def damage(s: Stage) -> None:
     s.get(0)
 
 
-@story("an heir copies N - Q + 1 owners before it votes")
+@scenario("a recovering acceptor copies N - Q + 1 owners before it votes")
 def replacement_of_one(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
@@ -104,7 +104,7 @@ def replacement_of_one(s: Stage) -> None:
     s.get(3)
 
 
-@story("owners that lack votes themselves prove nothing")
+@scenario("owners that lack votes themselves prove nothing")
 def two_lost_disks(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
@@ -114,9 +114,9 @@ def two_lost_disks(s: Stage) -> None:
     s.get(0)
 
 
-@story(
-    "an heir begins a new line",
-    "votes count only among those who know the same lines",
+@scenario(
+    "a recovering acceptor takes a new id",
+    "votes count only under the same acceptor ids",
 )
 def replaced_but_alive(s: Stage) -> None:
     s.only(3, 1, 2)
@@ -128,7 +128,7 @@ def replaced_but_alive(s: Stage) -> None:
     s.get(0)
 
 
-@story("no two heirs begin the same line")
+@scenario("no two recovering acceptors take the same id")
 def two_replacements(s: Stage) -> None:
     s.only(4)
     s.replace(0, 4)
@@ -144,7 +144,7 @@ def two_replacements(s: Stage) -> None:
     s.get(3)
 
 
-@story("an heir never begins again with a line in which it voted")
+@scenario("a second recovery takes another acceptor id")
 def replacement_again(s: Stage) -> None:
     s.only(1, 2, 3, 4)
     s.replace(0, 3)
@@ -160,7 +160,7 @@ def replacement_again(s: Stage) -> None:
     s.get(3)
 
 
-@story("an owner notes the heir's line on disk before it shows it anything")
+@scenario("an owner fsyncs a new acceptor id before it sends registers")
 def forgotten_replacement(s: Stage) -> None:
     s.slow_disks = {2}
     s.only(3, 1, 2)
@@ -174,10 +174,10 @@ def forgotten_replacement(s: Stage) -> None:
     s.get(0)
 
 
-@story("what a giver knows of lines goes with the slot")
+@scenario("acceptor ids are transferred with the slot")
 def acceptor_ids_travel(s: Stage) -> None:
     s.only(3, 1, 2)
-    s.is_quiet = True  # the others learn of the heir only through its line
+    s.is_quiet = True  # the others learn of the recovering acceptor only through its acceptor id
     s.replace(0, 3)
     s.go(LONG)
     s.only(3, 1)
@@ -190,7 +190,7 @@ def acceptor_ids_travel(s: Stage) -> None:
     s.get(0)
 
 
-@story("a giver gives no votes while the last of them are copied")
+@scenario("a source stops voting before it sends the last registers")
 def write_while_closed(s: Stage) -> None:
     s.holds = is_last_page
     s.move(0, to=3, by=0)
@@ -205,7 +205,7 @@ def write_while_closed(s: Stage) -> None:
     s.get(3)
 
 
-@story("a register that changes after it was sent is sent again")
+@scenario("a register that changes after it was sent is sent again")
 def write_while_copied(s: Stage) -> None:
     s.holds = lambda source, target, message: isinstance(message, RegistersTransferred)
     s.move(0, to=3, by=0)
@@ -220,13 +220,13 @@ def write_while_copied(s: Stage) -> None:
     s.get(3)
 
 
-@story("a receiver drops what it had of the partition")
+@scenario("a target drops its old registers of the partition")
 def old_copy(s: Stage) -> None:
     s.put(0, b"old")
     s.holds = is_last_page
     s.move(0, to=3, by=0)
     s.go(LONG)
-    s.only(0, 1, 2)  # the move fails, and leaves the value at n3
+    s.only(0, 1, 2)  # the transfer fails, and leaves the value at n3
     s.holds = lambda *_: False
     s.go(LONG)
     s.do(0, Kind.DELETE)
@@ -237,7 +237,7 @@ def old_copy(s: Stage) -> None:
     s.get(3)
 
 
-@story("who lacks votes hands over none")
+@scenario("a source that lacks votes transfers no right to vote")
 def replacement_gives(s: Stage) -> None:
     s.only(0, 1)
     s.put(0, b"x")
@@ -250,7 +250,7 @@ def replacement_gives(s: Stage) -> None:
     s.get(4)
 
 
-@story("a slot that was given has no votes here any more")
+@scenario("a slot that was given has no votes here any more")
 def lost_view(s: Stage) -> None:
     s.only(0, 3)
     s.move(0, to=3, by=0)
@@ -263,7 +263,7 @@ def lost_view(s: Stage) -> None:
     s.get(0)
 
 
-@story("an answer shows only what a majority accepted under one ballot")
+@scenario("an answer shows only what a majority accepted under one ballot")
 def seen_and_gone(s: Stage) -> None:
     s.holds = is_accept
     s.put(0, b"x")
@@ -273,7 +273,7 @@ def seen_and_gone(s: Stage) -> None:
     s.get(2)
 
 
-@story("a content has the ids of what made it")
+@scenario("a key stores the ids of its recent writes")
 def counted_twice(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
@@ -281,7 +281,7 @@ def counted_twice(s: Stage) -> None:
     s.get(0)
 
 
-@story("an id that may have been forgotten is not done again")
+@scenario("an id that may have been forgotten is not done again")
 def counted_late(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
@@ -292,7 +292,7 @@ def counted_late(s: Stage) -> None:
     s.get(0)
 
 
-@story("what its client has ended is not done again")
+@scenario("an operation that its client has finished is not applied again")
 def counted_after_its_end(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
@@ -301,7 +301,7 @@ def counted_after_its_end(s: Stage) -> None:
     s.get(0)
 
 
-@story("a refusal is remembered if others may have the operation")
+@scenario("a refusal is remembered if others may have the operation")
 def refused_and_done(s: Stage) -> None:
     s.put(0, b"old")
     id_ = s.new_id()
@@ -311,7 +311,7 @@ def refused_and_done(s: Stage) -> None:
     s.get(0)
 
 
-@story("a tombstone goes when all owners have it")
+@scenario("a tombstone goes when all owners have it")
 def back_from_the_dead(s: Stage) -> None:
     s.put(0, b"old")
     s.only(0, 1)
@@ -321,7 +321,7 @@ def back_from_the_dead(s: Stage) -> None:
     s.get(0)
 
 
-@story("what is forgotten leaves its promise behind")
+@scenario("the GC watermark keeps the promise of a removed key")
 def late_accept_of_the_dead(s: Stage) -> None:
     s.holds = lambda source, target, message: target is s.nodes[2] and is_accept(0, 0, message)
     s.put(0, b"old")
@@ -333,7 +333,7 @@ def late_accept_of_the_dead(s: Stage) -> None:
     s.get(0)
 
 
-@story("what is forgotten leaves its ids behind")
+@scenario("the GC watermark keeps the operation ids of a removed key")
 def late_copy_of_the_dead(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
@@ -343,7 +343,7 @@ def late_copy_of_the_dead(s: Stage) -> None:
     s.get(0)
 
 
-@story("what is forgotten leaves its version behind")
+@scenario("the GC watermark keeps the version of a removed key")
 def version_again(s: Stage) -> None:
     s.put(0, b"old")
     s.do(0, Kind.DELETE)
@@ -351,7 +351,7 @@ def version_again(s: Stage) -> None:
     s.put(0, b"x")
 
 
-@story("a lifetime is known by the operation that began it")
+@scenario("a lifetime is known by the operation that began it")
 def lease_after_another(s: Stage) -> None:
     s.holds = is_accept
     s.do(0, Kind.PUT, b"mine", 0, ttl_ms=LONG)  # version 1, stored only at n0
@@ -371,11 +371,11 @@ def violation_of(rule: str, patch: pytest.MonkeyPatch) -> str:
     patch.setattr(content, "ID_RETENTION_MS", ID_RETENTION_MS)
     patch.setattr(gc, "ID_RETENTION_MS", ID_RETENTION_MS)
     stage = Stage()
-    STORIES[rule](stage)
+    SCENARIOS[rule](stage)
     return stage.judged()
 
 
-@pytest.mark.parametrize("rule", STORIES)
+@pytest.mark.parametrize("rule", SCENARIOS)
 def test_scenario_is_linearizable_with_its_rule_and_not_without(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -451,7 +451,7 @@ def test_reply_to_a_batch_has_a_result_for_each_operation() -> None:
 
 
 def test_every_rule_has_a_scenario() -> None:
-    assert STORIES.keys() == BREAKS.keys()
+    assert SCENARIOS.keys() == BREAKS.keys()
 
 
 def test_lost_majority_blocks_a_key_until_the_loss_is_accepted() -> None:

@@ -5,15 +5,16 @@ from __future__ import annotations
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.messages.messages import Code, Refused
-from tests.core.exact.test_reserved import Disk
+from tests.core.exact.test_reserved_ballots import Disk
 
 KNOWS_NONE = Refused(Code.BAD_REQUEST, "no message is of kind 68")
 
 
 def taken(disk: Disk) -> tuple[bool, bool]:
-    gift = VoteTransfer(disk.owner.acceptor, 0, 1000)
-    page = gift.next(b"token", is_closed=True)
-    return gift.on_page_reply(page, KNOWS_NONE), gift.is_complete
+    disk.owner.acceptor.closed = frozenset({0})
+    transfer = VoteTransfer(disk.owner.acceptor, 0, 1000)
+    page = transfer.next(b"token", is_closed=True)
+    return transfer.on_page_reply(page, KNOWS_NONE), transfer.is_complete
 
 
 def test_slot_without_votes_may_go_to_a_node_of_an_old_release() -> None:

@@ -73,7 +73,7 @@ def test_long_request_begins_only_as_many_mints_as_there_is_room_for() -> None:
     assert len(done.message.contexts) == len(KEYS) and not done.message.failures
 
 
-def test_a_light_request_begins_at_once_however_much_waits() -> None:
+def test_small_request_skips_the_queue_of_busy_clients() -> None:
     at = coordinator()
     for _ in range(100):
         ask(at, "busy", LONG)
