@@ -98,7 +98,7 @@ def test_failed_assertion_does_not_end_a_users_program(exits: SimpleQueue[str]) 
 def put_until_an_assertion_fails(folder: Path) -> None:
     hosted = started(folder)
     for key in b"good", b"bad":
-        with suppress(Exception):
+        with suppress(AssertionError):
             ask(hosted, Mint([key], [0], [b"value"], [None], [key.ljust(16)], [0]))
         print(key.decode(), flush=True)
         hosted.server.node.replica.dots.on_minted = break_invariant  # called after the change

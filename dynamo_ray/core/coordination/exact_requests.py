@@ -6,7 +6,6 @@ Each operation is forwarded to one owner, which acts as its proposer. Gets first
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
@@ -192,7 +191,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         self._answer_if_done(group.request, results)
 
     def _handle(
-        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, result: Any
+        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, result: CallResult
     ) -> None:
         if isinstance(request, ReadCall):
             self._on_read(group, request.read, result)

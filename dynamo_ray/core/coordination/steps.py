@@ -8,6 +8,7 @@ the request arrived.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
@@ -22,41 +23,19 @@ from dynamo_ray.core.messages.unions import CoordinatorRequest
 HOLD_S = 1.0
 
 
+@dataclass(slots=True)
 class TracedCall:
-    __slots__ = (
-        "ended_at",
-        "group",
-        "hint_for",
-        "is_needed",
-        "is_owner",
-        "keys",
-        "kind",
-        "node",
-        "result",
-        "sent_at",
-        "suspected_at",
-    )
-
-    def __init__(
-        self,
-        node: bytes,
-        is_owner: bool,
-        group: Hashable,
-        kind: str,
-        message: CoordinatorRequest,
-        now: float,
-    ) -> None:
-        self.node = node
-        self.is_owner = is_owner
-        self.group = group
-        self.kind = kind
-        self.is_needed = True
-        self.hint_for: bytes = getattr(message, "hint_for", b"")
-        self.keys = len(message.keys)
-        self.sent_at = now
-        self.suspected_at: float | None = None
-        self.ended_at: float | None = None
-        self.result: CallResult | None = None
+    node: bytes
+    is_owner: bool
+    group: Hashable
+    kind: str
+    hint_for: bytes
+    keys: int
+    sent_at: float
+    is_needed: bool = True
+    suspected_at: float | None = None
+    ended_at: float | None = None
+    result: CallResult | None = None
 
 
 class TraceRecorder:
@@ -86,7 +65,9 @@ class TraceRecorder:
         message: CoordinatorRequest,
         now: float,
     ) -> None:
-        call = self._open_calls[number] = TracedCall(node, is_owner, group, kind, message, now)
+        hint_for = getattr(message, "hint_for", b"")
+        call = TracedCall(node, is_owner, group, kind, hint_for, len(message.keys), now)
+        self._open_calls[number] = call
         self._all_calls.append(call)
 
     def on_end(self, number: int, result: CallResult, now: float) -> None:

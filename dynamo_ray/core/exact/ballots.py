@@ -26,8 +26,8 @@ def initial_acceptor_ids(copies: int) -> bytes:
     return bytes(ACCEPTOR_ID_BYTES * copies)
 
 
-def acceptor_id_of(acceptor_ids: bytes, copy: int) -> bytes:
-    return acceptor_ids[ACCEPTOR_ID_BYTES * copy : ACCEPTOR_ID_BYTES * (copy + 1)]
+def acceptor_id_of(ids: bytes, copy: int) -> bytes:
+    return ids[ACCEPTOR_ID_BYTES * copy : ACCEPTOR_ID_BYTES * (copy + 1)]
 
 
 @lru_cache(maxsize=1024)
@@ -43,28 +43,23 @@ def merged_acceptor_ids(one: bytes, other: bytes) -> bytes:
     return one if both == one else both
 
 
-def with_new_acceptor_id(acceptor_ids: bytes, index: int, suffix: bytes) -> bytes:
-    """Return a partition's `acceptor_ids` with a new id for its `index`-th slot."""
-    (number,) = NUMBER.unpack_from(acceptor_id_of(acceptor_ids, index))
+def with_new_acceptor_id(ids: bytes, index: int, suffix: bytes) -> bytes:
+    """Return a partition's `ids` with a new id for its `index`-th slot."""
+    (number,) = NUMBER.unpack_from(acceptor_id_of(ids, index))
     start = ACCEPTOR_ID_BYTES * index
-    return (
-        acceptor_ids[:start]
-        + NUMBER.pack(number + 1)
-        + suffix
-        + acceptor_ids[start + ACCEPTOR_ID_BYTES :]
-    )
+    return ids[:start] + NUMBER.pack(number + 1) + suffix + ids[start + ACCEPTOR_ID_BYTES :]
 
 
-def make_ballot(acceptor_ids: bytes, number: int, node: bytes) -> bytes:
-    return acceptor_ids + COUNT.pack(number) + node
+def make_ballot(ids: bytes, number: int, node: bytes) -> bytes:
+    return ids + COUNT.pack(number) + node
 
 
 def ballot_counter(ballot: bytes) -> int:
     return int(COUNT.unpack_from(ballot, len(ballot) - 16)[0]) if ballot else 0
 
 
-def has_acceptor_ids(ballot: bytes, acceptor_ids: bytes) -> bool:
-    return len(ballot) == len(acceptor_ids) + 16 and ballot.startswith(acceptor_ids)
+def has_acceptor_ids(ballot: bytes, ids: bytes) -> bool:
+    return len(ballot) == len(ids) + 16 and ballot.startswith(ids)
 
 
 class Register(NamedTuple):

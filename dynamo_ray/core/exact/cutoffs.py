@@ -77,7 +77,8 @@ class Compactor:
 
     def begin(self, partition: int, unreachable: frozenset[bytes]) -> list[Effect]:
         assert partition not in self._running
-        acceptor, ring, nodes = self._acceptor, self._ring, self._nodes(partition, unreachable)
+        acceptor, copies = self._acceptor, self._ring.copies
+        nodes = self._nodes(partition, unreachable)
         stored = acceptor.registers.maps[partition]
         ballots = [accepted_in(stored[key]) for key in stored if key != META_KEY]
         self._proposer.on_promised(max([acceptor.meta(partition).cutoff, *ballots]))
@@ -85,14 +86,7 @@ class Compactor:
         # Before a restart, this node may have proposed a value under that very ballot.
         cutoff = cutoff[: -len(self._me)] + NO_NODE_ID
         self._running[partition] = compaction = Compaction(
-            self._me,
-            acceptor,
-            self._remover,
-            partition,
-            cutoff,
-            nodes,
-            ring.copies,
-            self._page_bytes,
+            self._me, acceptor, self._remover, partition, cutoff, nodes, copies, self._page_bytes
         )
         return compaction.begin()
 

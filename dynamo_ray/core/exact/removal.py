@@ -58,12 +58,10 @@ class PaxosBatch:
         self, kind: Garbage, step: PaxosPhase, nodes: Sequence[bytes], items: list[Item]
     ) -> None:
         self.kind, self.step, self.nodes, self.items = kind, step, nodes, items
-        places, acceptor_ids, ballots, accepted, held = map(list, zip(*items, strict=True))
+        places, ids, ballots, accepted, held = map(list, zip(*items, strict=True))
         partitions, keys = map(list, zip(*places, strict=True))
         sent = held if step is PaxosPhase.ACCEPTING else [None] * len(items)
-        self.request = Vote(
-            keys, partitions, acceptor_ids, ballots, sent, [b""] * len(items), accepted
-        )
+        self.request = Vote(keys, partitions, ids, ballots, sent, [b""] * len(items), accepted)
         self.waits_for = set(nodes)
         self.replies: dict[bytes, Voted] = {}
         self.is_decided = False
@@ -115,7 +113,7 @@ class Remover:
     def repair(
         self,
         partition: int,
-        acceptor_ids: bytes,
+        ids: bytes,
         cutoff: bytes,
         nodes: list[bytes],
         keys: list[bytes],
@@ -125,7 +123,7 @@ class Remover:
         items: list[Item] = []
         for key in keys:
             _, accepted, content = self._acceptor.register(partition, key)
-            items.append(((partition, key), acceptor_ids, NO_BALLOT, accepted, content))
+            items.append(((partition, key), ids, NO_BALLOT, accepted, content))
         return self._send(Garbage.DISPUTED, PaxosPhase.READING, nodes, items)
 
     def on_ring(self, ring: Ring) -> None:
@@ -189,22 +187,22 @@ class Remover:
         self, kind: Garbage, partition: int, places: list[KeyRef], now_ms: int
     ) -> list[tuple[PaxosPhase, list[Item]]]:
         acceptor, proposer = self._acceptor, self._proposer
-        acceptor_ids = acceptor.meta(partition).acceptor_ids
+        ids = acceptor.meta(partition).acceptor_ids
         reads, prepares, accepts = list[Item](), list[Item](), list[Item]()
-        ballot = proposer.next_ballot(acceptor_ids) if kind is Garbage.EXPIRED else NO_BALLOT
+        ballot = proposer.next_ballot(ids) if kind is Garbage.EXPIRED else NO_BALLOT
         for place in places:
             _, accepted, content = acceptor.register(*place)
             if kind is Garbage.TOMBSTONE and self.is_old(content):
-                proposer.take_prepared(place, accepted, acceptor_ids)
-                reads.append((place, acceptor_ids, NO_BALLOT, accepted, content))
+                proposer.take_prepared(place, accepted, ids)
+                reads.append((place, ids, NO_BALLOT, accepted, content))
                 continue
             held, age_ms = decode_content(content), acceptor.age_ms(*place, content, now_ms)
             if kind is Garbage.TOMBSTONE or not held.is_expired(age_ms):
                 acceptor.registers.changed[place] = None
-            elif prepared := proposer.take_prepared(place, accepted, acceptor_ids):
-                accepts.append((place, acceptor_ids, prepared, accepted, expired(held).to_bytes()))
+            elif prepared := proposer.take_prepared(place, accepted, ids):
+                accepts.append((place, ids, prepared, accepted, expired(held).to_bytes()))
             else:
-                prepares.append((place, acceptor_ids, ballot, accepted, content))
+                prepares.append((place, ids, ballot, accepted, content))
         phases = PaxosPhase.READING, PaxosPhase.PREPARING, PaxosPhase.ACCEPTING
         return [one for one in zip(phases, (reads, prepares, accepts), strict=True) if one[1]]
 
@@ -281,8 +279,8 @@ class Remover:
 
     def _prepare(self, batch: PaxosBatch, items: list[Item]) -> list[Effect]:
         items = [
-            (place, acceptor_ids, self._proposer.next_ballot(acceptor_ids), accepted, own)
-            for place, acceptor_ids, _, accepted, own in items
+            (place, ids, self._proposer.next_ballot(ids), accepted, own)
+            for place, ids, _, accepted, own in items
         ]
         return self._send(batch.kind, PaxosPhase.PREPARING, batch.nodes, items)
 
@@ -291,12 +289,12 @@ class Remover:
         votes = list(zip(*[reply.rows() for reply in batch.replies.values()], strict=True))
         items: list[Item] = []
         for row in rows:
-            place, acceptor_ids, ballot, accepted, own = batch.items[row]
+            place, ids, ballot, accepted, own = batch.items[row]
             held, age_ms = latest_content([vote for vote in votes[row] if vote.done], own)
             content = expired(held) if held.is_expired(age_ms) else held
             if content is held and self._acceptor.is_estimated(place):
                 self._acceptor.correct_estimate(place, self._proposer.now_ms - age_ms)
-            items.append((place, acceptor_ids, ballot, accepted, content.to_bytes()))
+            items.append((place, ids, ballot, accepted, content.to_bytes()))
         return self._send(batch.kind, PaxosPhase.ACCEPTING, batch.nodes, items)
 
     def _forget(self, batch: PaxosBatch, rows: list[tuple[KeyRef, bytes]]) -> list[Effect]:

@@ -55,25 +55,25 @@ def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
         return False
 
 
-def _is_valid_voted(reply: Voted, acceptor_ids: Sequence[bytes]) -> bool:
+def _is_valid_voted(reply: Voted, ids: Sequence[bytes]) -> bool:
     columns = reply.done, reply.acceptor_ids, reply.promised, reply.accepted, reply.contents
-    if {*map(len, (*columns, reply.ages_ms, reply.watermarks))} != {len(acceptor_ids)}:
+    if {*map(len, (*columns, reply.ages_ms, reply.watermarks))} != {len(ids)}:
         return False
     rows = zip(reply.accepted, reply.contents, strict=True)
     return (
         all(one is None or _fits(accepted, one) for accepted, one in rows)
-        and all(map(_is_valid_ballot, reply.promised, acceptor_ids))
-        and all(map(_is_valid_ballot, reply.accepted, acceptor_ids))
-        and all(map(_is_valid_watermark, reply.watermarks, acceptor_ids))
+        and all(map(_is_valid_ballot, reply.promised, ids))
+        and all(map(_is_valid_ballot, reply.accepted, ids))
+        and all(map(_is_valid_watermark, reply.watermarks, ids))
     )
 
 
-def _is_valid_listing(page: Ballots, acceptor_ids: bytes) -> bool:
+def _is_valid_listing(page: Ballots, ids: bytes) -> bool:
     # The next page starts after this one's last key, so only the last page may be empty.
     if len(page.keys) != len(page.ballots) or not (page.keys or page.last):
         return False
-    has_ballots = all(_is_valid_ballot(one, acceptor_ids) for one in page.ballots)
-    return has_ballots and _is_valid_watermark(page.watermark, acceptor_ids)
+    has_ballots = all(_is_valid_ballot(one, ids) for one in page.ballots)
+    return has_ballots and _is_valid_watermark(page.watermark, ids)
 
 
 def _is_valid_content(content: bytes) -> bool:
@@ -96,15 +96,15 @@ def _fits(accepted: bytes, content: bytes) -> bool:
     return _is_valid_content(content) if accepted else not content
 
 
-def _is_valid_ballot(ballot: bytes, acceptor_ids: bytes) -> bool:
-    return not ballot or len(ballot) == len(acceptor_ids) + _BALLOT_TAIL_BYTES
+def _is_valid_ballot(ballot: bytes, ids: bytes) -> bool:
+    return not ballot or len(ballot) == len(ids) + _BALLOT_TAIL_BYTES
 
 
-def _is_valid_watermark(watermark: bytes, acceptor_ids: bytes) -> bool:
+def _is_valid_watermark(watermark: bytes, ids: bytes) -> bool:
     if not watermark:
         return True
     return len(watermark) >= _WATERMARK_HEAD_BYTES and _is_valid_ballot(
-        watermark[_WATERMARK_HEAD_BYTES:], acceptor_ids
+        watermark[_WATERMARK_HEAD_BYTES:], ids
     )
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from math import isfinite
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
 # A transfer increments a slot's generation by one. A node that inherits a slot may not know the
@@ -25,6 +25,8 @@ NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
 GENERATION_JUMP = 1 << 32
 ID_BYTES = 8
 Key = tuple[str, bytes | str]
+K = TypeVar("K")
+V = TypeVar("V", "MemberRecord", "Slot", "TransferRequest")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -150,11 +152,11 @@ def merge_views(a: View, b: View) -> View:
     return View(records, slots, transfer_requests, removals)
 
 
-def _without(entries: Mapping[Any, Any], keys: Set[Any]) -> Mapping[Any, Any]:
+def _without(entries: Mapping[K, V], keys: Set[K]) -> Mapping[K, V]:
     return {key: one for key, one in entries.items() if key not in keys} if keys else entries
 
 
-def _greater(a: Mapping[Any, Any], b: Mapping[Any, Any]) -> Mapping[Any, Any]:
+def _greater(a: Mapping[K, V], b: Mapping[K, V]) -> Mapping[K, V]:
     newer = {key: one for key, one in b.items() if (held := a.get(key)) is None or one > held}
     return {**a, **newer} if newer else a
 
@@ -212,7 +214,7 @@ def _record(row: Iterable[Any]) -> MemberRecord:
     )
 
 
-def _number(raw: Any) -> int:
+def _number(raw: object) -> int:
     if type(raw) is not int or raw < 0:
         raise ValueError(
             f"internal error: a membership view has {raw!r} as a slot number, generation or"
@@ -221,7 +223,7 @@ def _number(raw: Any) -> int:
     return raw
 
 
-def _bytes(raw: Any) -> bytes:
+def _bytes(raw: object) -> bytes:
     if not isinstance(raw, bytes):
         raise ValueError(
             f"internal error: a membership view has {raw!r} as an id or timestamp; expected bytes"
@@ -229,10 +231,11 @@ def _bytes(raw: Any) -> bytes:
     return raw
 
 
-def _id(raw: Any) -> bytes:
-    if len(_bytes(raw)) != ID_BYTES:
+def _id(raw: object) -> bytes:
+    node = _bytes(raw)
+    if len(node) != ID_BYTES:
         raise ValueError(
-            f"internal error: a membership view has a node id of {len(raw)} bytes; expected"
+            f"internal error: a membership view has a node id of {len(node)} bytes; expected"
             f" {ID_BYTES}"
         )
-    return bytes(raw)
+    return node

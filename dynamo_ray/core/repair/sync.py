@@ -15,7 +15,6 @@ slot transfer uses the same protocol to copy its data, except that the source on
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any, Protocol
 
 from dynamo_ray.core.messages.effects import Effect, Send
@@ -32,6 +31,7 @@ from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.repair.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
+from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import HASH_BYTES, digest
 
@@ -299,6 +299,5 @@ def _is_in_page(key: bytes, after: bytes, page: Enumerated) -> bool:
 
 def _is_valid_page(after: bytes, page: Enumerated) -> bool:
     columns = page.keys, page.digests, page.sizes
-    follows = all(before < key for before, key in pairwise([after, *page.keys]))
     leads_on = page.last or len(page.keys) > 0
-    return follows and leads_on and len(set(map(len, columns))) == 1
+    return is_ascending(after, page.keys) and leads_on and len(set(map(len, columns))) == 1
