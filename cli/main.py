@@ -43,7 +43,7 @@ with silent_interrupt():
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
 
 
-def _application() -> typer.Typer:
+def _application(typed: str = "") -> typer.Typer:
     # Help has panels and colours on a terminal, and is plain text in a pipe.
     application = typer.Typer(
         name="dynamo-ray",
@@ -55,6 +55,9 @@ def _application() -> typer.Typer:
     )
     remember_target(application, _show_version)
     _add_commands(application)
+    # Typer would spend most of a short command's time on building the parsers of the others.
+    if chosen := [one for one in application.registered_commands if one.name == typed]:
+        application.registered_commands, application.registered_groups = chosen, []
     return application
 
 
@@ -62,7 +65,7 @@ def _add_commands(application: typer.Typer) -> None:
     def add_group(panel: str, name: str, help: str, *functions: Any, **renamed: Any) -> Any:
         inner = typer.Typer(cls=Group, no_args_is_help=True, help=help) if help else typer.Typer()
         for word, function in ({one.__name__: one for one in functions} | renamed).items():
-            command(inner, function, word.replace("_", "-"))
+            command(inner, function, word)
         application.add_typer(inner, name=name, rich_help_panel=panel)
         return inner
 
@@ -118,7 +121,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         from dynamo_ray.ray_compat.ray_options import keep_quiet
 
         keep_quiet()
-        _application()(args, prog_name="dynamo-ray")
+        _application(*args[:1])(args, prog_name="dynamo-ray")
     except SystemExit as ending:
         if ending.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
             _report_error(KeyboardInterrupt())

@@ -65,6 +65,7 @@ def command(
     """Register `function` as a command of `app`. Dataclass parameters become options."""
     spread = _expand_groups(function)
     kind = _strict_class(Command, spread)
+    name = (name or function.__name__).replace("_", "-")
     app.command(name, cls=kind, context_settings=SETTINGS, **settings)(spread)
 
 

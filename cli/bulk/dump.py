@@ -6,8 +6,8 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple, Protocol
@@ -21,6 +21,7 @@ from ..escaping import json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
 from ..options import EXACT, JSON, Target, flag, key_bytes, option
+from .csv_dump import CsvSink
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
@@ -98,7 +99,8 @@ async def dump(
     try:
         async with connected(target, members_only=True) as connection:
             selection = Selection(key_bytes(prefix or ""), exact)
-            omitted = await _dump_to(path, connection, counts, selection)
+            with _sink_for(path, exact) as sink:
+                omitted = await _write_dump(sink, connection, counts, selection)
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
@@ -125,36 +127,23 @@ class Selection(NamedTuple):
     exact: bool
 
 
-async def _dump_to(
-    path: Path | None, connection: ClusterAccess, counts: dict[str, int], selection: Selection
-) -> int:
-    """Dump the selected keys to `path` (None for stdout), adding the totals to `counts`.
-
-    Returns roughly how many exact keys were skipped because only ordinary keys were selected.
-    """
+@contextmanager
+def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
+    """Yield a writer of the format that the name of `path` asks for. None stands for stdout."""
     if path is None:
-        return await _write_dump(
-            NdJsonSink(sys.stdout.buffer, selection.exact), connection, counts, selection
-        )
+        yield NdJsonSink(sys.stdout.buffer, exact)
+        return
     # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
-            omitted = await _write_dump(
-                ParquetSink(temporary, selection.exact), connection, counts, selection
-            )
+            yield ParquetSink(temporary, exact)
         else:
-            from .csv_dump import CsvSink
-
-            sink = CsvSink if path.suffix == ".csv" else NdJsonSink
             with temporary.open("wb") as file:
-                omitted = await _write_dump(
-                    sink(file, selection.exact), connection, counts, selection
-                )
+                yield (CsvSink if path.suffix == ".csv" else NdJsonSink)(file, exact)
         temporary.replace(path)
-        return omitted
     finally:
         temporary.unlink(missing_ok=True)
 
@@ -162,11 +151,10 @@ async def _dump_to(
 async def _write_dump(
     sink: Sink, connection: ClusterAccess, counts: dict[str, int], selection: Selection
 ) -> int:
+    """Dump the selected keys into `sink`. Return about how many exact keys were left out."""
     from dynamo_ray.admin.scan import open_reader
 
-    is_prefix_scan = selection.exact and bool(
-        selection.prefix
-    )  # the total is unknown in a prefix scan
+    is_prefix_scan = selection.exact and bool(selection.prefix)  # its total is unknown
     limits = connection.client.session.settings.limits
     to_rows: Callable[..., list[dict[str, Any]]] = (
         _exact_dump_rows if selection.exact else partial(_dump_rows, limits.value_bytes)

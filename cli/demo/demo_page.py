@@ -8,10 +8,11 @@ import time
 from contextlib import AsyncExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from dynamo_ray.cluster.connecting import ConnectArguments, open_with_token
 from dynamo_ray.profiles.files import load_profile
 
+from ..monitor.metrics import opener
 from ..monitor.ui import start_server
+from ..options import Target
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,9 +63,7 @@ class DemoPage:
             if self._service is not None:
                 self._service.poller.problem = "its nodes are being started"
             await asyncio.sleep(POLL_S)
-        arguments = ConnectArguments(self._name, ",".join(profile.addresses), profile.token)
-        client, token = await open_with_token(arguments, members_only=True)
-        return client.session, token
+        return await opener(Target(self._name, None, profile.token))()
 
 
 @contextmanager

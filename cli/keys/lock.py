@@ -150,9 +150,7 @@ def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator
     handled = [signum for signum in FORWARDED if signal.getsignal(signum) != signal.SIG_IGN]
     for signum in handled:
         if signum == signal.SIGINT and not has_group:
-            loop.add_signal_handler(
-                signum, lambda: None
-            )  # the terminal sends it to the command, too
+            loop.add_signal_handler(signum, lambda: None)  # the terminal signals the command, too
         else:
             loop.add_signal_handler(signum, send, signum)
     try:

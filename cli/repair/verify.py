@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from .. import render
@@ -99,8 +100,4 @@ def _difference_row(one: Difference) -> tuple[str, ...]:
 
 
 def _by_owners(where: dict[int, list[str]]) -> dict[str, int]:
-    counts: dict[str, int] = {}
-    for names in where.values():
-        text = " ".join(sorted(names))
-        counts[text] = counts.get(text, 0) + 1
-    return counts
+    return Counter(" ".join(sorted(names)) for names in where.values())

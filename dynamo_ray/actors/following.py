@@ -52,10 +52,8 @@ class FollowingLoop:
         """Return this loop's part of the coordinator's status. Any thread may call this."""
         if not self._replace_after_s:
             return {"following": {}}
-        journal, since = (
-            self._follower.journal,
-            max(self._follower.changed_at, self._switched_on_at),
-        )
+        journal = self._follower.journal
+        since = max(self._follower.changed_at, self._switched_on_at)
         report = {name: getattr(journal, name) for name in ("version", "leader", "done", "waiting")}
         report |= {"replace_after_s": self._replace_after_s, "problem": self._problem}
         return {"following": report | {"age_s": round(time.monotonic() - since, 1)}}

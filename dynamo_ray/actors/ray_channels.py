@@ -13,6 +13,7 @@ import msgpack
 import ray
 
 from dynamo_ray.actors.fleet import COORDINATOR, find, member_names
+from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
@@ -122,16 +123,11 @@ def ray_channels(name: str) -> dict[str, Any]:
             " to; check the name, or start the cluster"
         )
     lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
-    handles = [lookup() for lookup in lookups.values()]
-    channels = {
-        one: RayChannel(handle, lookup)
-        for (one, lookup), handle in zip(lookups.items(), handles, strict=True)
-    }
-    readings = [handle.reading.remote() for handle in handles]
-    ray.wait(readings, num_returns=len(readings), timeout=READ_S)
-    for channel, reading in zip(channels.values(), readings, strict=True):
-        with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
-            channel.take_reading(ray.get(reading, timeout=0.1))
+    handles = {one: lookup() for one, lookup in lookups.items()}
+    channels = {one: RayChannel(handles[one], lookups[one]) for one in names}
+    clocks = {one: handle.reading.remote() for one, handle in handles.items()}
+    for one, reading_ms in replies(clocks, READ_S).items():
+        channels[one].take_reading(reading_ms)
     return channels
 
 

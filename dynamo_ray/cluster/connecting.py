@@ -66,6 +66,7 @@ T = TypeVar("T")
 CONNECT_S = 5.0
 CACHED_ADDRESS_S = 2.0  # shorter timeout for cached addresses, which may be out of date
 RAY_REQUERY_S = 15.0
+NO_ADDRESS = "found no address for cluster {!r}; check that it is running"
 TRANSPORTS = "wire", "ray"
 
 
@@ -321,9 +322,7 @@ async def _connect_first(
         )
     if known is not None:
         locations = chain([known], locations)
-    problem: DynamoError = ClusterNotFoundError(
-        f"found no address for cluster {arguments.name!r}; check that it is running"
-    )
+    problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and {*found.addresses} <= {*known.addresses}:
             continue  # these addresses have just been tried
@@ -345,9 +344,7 @@ async def _connect_first(
 async def _session(arguments: ConnectArguments, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
-        raise ClusterNotFoundError(
-            f"found no address for cluster {arguments.name!r}; check that it is running"
-        )
+        raise ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
     name = arguments.name or ""
     finder = _Finder(arguments, location.token) if name else None
     channels: dict[str, Channel] | None = None  # None means TCP

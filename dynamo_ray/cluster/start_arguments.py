@@ -68,9 +68,7 @@ class StartArguments:
     encrypt: str = ""
     redis_port: int | str | None = None  # a number, OFF, or None if it was not given
     spread: bool = False
-    follow_machines: float | None = (
-        None  # seconds until a replacement, 0 for off, None if not given
-    )
+    follow_machines: float | None = None  # seconds until a replacement, or 0 for off
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""

@@ -192,10 +192,8 @@ class History:
         for name in self.runs.keys() - now.keys():
             if self.runs[name][-1].state != LEFT:
                 self.runs[name].append(StatePeriod(sample.at, LEFT))
-        before, self._processes = (
-            self._processes,
-            {name: process for name, process in processes.items() if process[0]},
-        )
+        before = self._processes
+        self._processes = {name: process for name, process in processes.items() if process[0]}
         # Return the members whose process is the same as at the previous poll.
         return {
             name

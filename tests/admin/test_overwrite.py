@@ -59,7 +59,7 @@ class Site:
 
 
 @pytest.fixture
-def story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+def run_scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.1)
 
     def tell(scenario: Any, nodes: int = 3, settings: Settings = SMALL) -> None:
@@ -90,7 +90,7 @@ async def make_mistakes(site: Site) -> None:
     await client.shared_set("set:deleted").delete_key()
 
 
-def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(story: Any) -> None:
+def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         await make_mistakes(site)
         assert await site.predicted() == (Counts(present=1, stay_deleted=1, keep_newer=1),) * 3
@@ -98,10 +98,10 @@ def test_a_merge_counts_the_keys_that_stay_deleted_or_keep_a_newer_value(story: 
         assert done.not_restored == 6 and "6 keys" in done.advice()
         assert done.advice().endswith("overwrite=True")
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(story: Any) -> None:
+def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         await make_mistakes(site)
@@ -132,13 +132,13 @@ def test_an_overwrite_undoes_changes_and_deletes_and_keeps_later_keys(story: Any
         await client.put("changed", b"next", w=3)
         assert await site.values("changed") == {b"next"}
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
 @pytest.mark.parametrize("partitions", [1, 2, 16])
 def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
-    story: Any, tmp_path: Path, partitions: int, overwrite: bool
+    run_scenario: Any, tmp_path: Path, partitions: int, overwrite: bool
 ) -> None:
     values = {f"{kind}:{i}": b"v" for kind in "pq" for i in range(40)}
 
@@ -161,10 +161,10 @@ def test_a_prefix_selects_keys_in_a_cluster_with_other_partitions(
             before = await site.client.exact.get("p:0")
             assert (await other.client.exact.get("p:0")).version > before.version + 10**9
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(story: Any) -> None:
+def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         for value in (b"2", b"3", b"1"):
@@ -190,10 +190,12 @@ def test_an_overwrite_brings_back_siblings_in_their_order_and_lifetimes(story: A
         await asyncio.sleep(6.5)
         assert not await site.values("mortal") and await site.values("plain")
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(story: Any) -> None:
+def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(
+    run_scenario: Any,
+) -> None:
     times = Times(grace_s=3, purge_s=1, timeout_s=0.5, timeout_max_s=0.5, linger_s=0.2)
 
     async def scenario(site: Site) -> None:
@@ -209,10 +211,12 @@ def test_an_overwrite_restores_keys_whose_tombstones_and_clocks_were_removed(sto
             await items.add("c")
             assert await items.read() == {"a", "c"}
 
-    story(scenario, settings=Settings(partitions=4, times=times))
+    run_scenario(scenario, settings=Settings(partitions=4, times=times))
 
 
-def test_value_undone_by_a_restore_does_not_return_from_a_node_that_was_down(story: Any) -> None:
+def test_value_undone_by_a_restore_does_not_return_from_a_node_that_was_down(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         client, cluster = site.client, site.cluster
         await make_mistakes(site)
@@ -229,11 +233,11 @@ def test_value_undone_by_a_restore_does_not_return_from_a_node_that_was_down(sto
             assert (await client.exact.get(name)).value == b"good"
             assert await client.shared_set(f"set:{name}").read() == {"a", "b"}
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_value_undone_by_a_restore_does_not_return_by_hinted_handoff(
-    story: Any, monkeypatch: pytest.MonkeyPatch
+    run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(site: Site) -> None:
         cluster = site.cluster
@@ -254,10 +258,12 @@ def test_value_undone_by_a_restore_does_not_return_by_hinted_handoff(
         await site.converged(b"k")
         assert await site.values("k") == {b"good"}
 
-    story(scenario, nodes=5)
+    run_scenario(scenario, nodes=5)
 
 
-def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(story: Any) -> None:
+def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(
+    run_scenario: Any,
+) -> None:
     async def scenario(site: Site) -> None:
         keys = [f"k{i}" for i in range(20)]
         await site.client.put_many(dict.fromkeys(keys, b"good"), w=3)
@@ -270,11 +276,11 @@ def test_an_overwrite_writes_nothing_if_an_acknowledged_write_may_be_unread(stor
             await site.restore(overwrite=True)
         assert before == [site.cluster.states_of(key.encode()) for key in keys]
 
-    story(scenario, nodes=5)
+    run_scenario(scenario, nodes=5)
 
 
 def test_second_restore_completes_an_overwrite_that_reached_one_replica(
-    story: Any, monkeypatch: pytest.MonkeyPatch
+    run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     merge = _Restorer._merge
 
@@ -293,10 +299,10 @@ def test_second_restore_completes_an_overwrite_that_reached_one_replica(
         assert (await site.restore(overwrite=True)).ordinary == Counts(present=1)
         assert not site.cluster.differing([b"k"]) and await site.values("k") == {b"good"}
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_overwritten_shared_values_resist_old_copies_and_stay_usable(story: Any) -> None:
+def test_overwritten_shared_values_resist_old_copies_and_stay_usable(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         client = site.client
         items, fields = client.shared_set("set"), client.shared_dict("dict")
@@ -332,11 +338,11 @@ def test_overwritten_shared_values_resist_old_copies_and_stay_usable(story: Any)
         await asyncio.sleep(5)
         assert not await mortal.read()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out(
-    story: Any,
+    run_scenario: Any,
 ) -> None:
     async def scenario(site: Site) -> None:
         exact = site.client.exact
@@ -356,12 +362,12 @@ def test_an_overwrite_restores_lifetimes_of_exact_keys_but_no_lease_that_ran_out
         assert found["lock"].value == b"new holder"
         assert (await site.predicted(overwrite=True))[2] == Counts(present=4, only_in_cluster=1)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
 def test_restoring_an_expired_lock_does_not_replace_a_held_one(
-    story: Any, tmp_path: Path, overwrite: bool
+    run_scenario: Any, tmp_path: Path, overwrite: bool
 ) -> None:
     async def scenario(site: Site) -> None:
         for _ in range(3):
@@ -377,10 +383,10 @@ def test_restoring_an_expired_lock_does_not_replace_a_held_one(
             found = await other.client.exact.get("lock")
             assert (found.value, found.version) == (b"new holder", 1)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_a_dry_run_tells_older_from_newer_tombstones(story: Any, tmp_path: Path) -> None:
+def test_a_dry_run_tells_older_from_newer_tombstones(run_scenario: Any, tmp_path: Path) -> None:
     writes = {"older": 1, "equal": 2, "newer": 3}
 
     async def scenario(site: Site) -> None:
@@ -397,10 +403,10 @@ def test_a_dry_run_tells_older_from_newer_tombstones(story: Any, tmp_path: Path)
             await cluster.kill_node(cluster.owners_of(b"older")[0])
             assert (await other.predicted())[2] == Counts(restored=1, stay_deleted=2)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_restored_multi_key_object_expires_no_later_than_its_parts(story: Any) -> None:
+def test_restored_multi_key_object_expires_no_later_than_its_parts(run_scenario: Any) -> None:
     root, part = "langgraph/head/t", f"langgraph/data/t/{'0' * 20}/page/1"
 
     async def scenario(site: Site) -> None:
@@ -412,10 +418,10 @@ def test_restored_multi_key_object_expires_no_later_than_its_parts(story: Any) -
         await site.predicted(overwrite=True)
         assert all((one.left_s or 0) > 55 for one in (await exact.get_many([root, part])).values())
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_a_restore_says_that_the_backup_lacks_exact_keys(story: Any) -> None:
+def test_a_restore_says_that_the_backup_lacks_exact_keys(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         await site.client.put("k", b"good", w=3)
         await site.back_up()
@@ -428,12 +434,14 @@ def test_a_restore_says_that_the_backup_lacks_exact_keys(story: Any) -> None:
         for overwrite in (False, True):
             assert "of 1 of its partitions" in (await site.restore(overwrite=overwrite)).advice()
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("mistake", ["claim", "forget", "forget and claim"])
 @pytest.mark.parametrize("prefix", [b"", b"dynamo-ray:first-seen:id:ours/"])
-def test_first_seen_set_is_restored_as_a_whole(story: Any, mistake: str, prefix: bytes) -> None:
+def test_first_seen_set_is_restored_as_a_whole(
+    run_scenario: Any, mistake: str, prefix: bytes
+) -> None:
     async def scenario(site: Site) -> None:
         exact = site.client.exact
         for key in "abc":
@@ -452,11 +460,11 @@ def test_first_seen_set_is_restored_as_a_whole(story: Any, mistake: str, prefix:
         assert await exact.first_seen([*"abcde"], name="ours") == [False] * 5
         assert await exact.first_seen([*"cd"], name="ours2") == [False, not prefix]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
-    story: Any, monkeypatch: pytest.MonkeyPatch
+    run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
     write = Values._write
@@ -478,11 +486,11 @@ def test_id_of_a_first_seen_set_is_restored_after_all_its_data(
         is_id = [b":id:" in key for key in written]
         assert any(is_id) and is_id == sorted(is_id)
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_merging_restore_skips_a_first_seen_set_whose_data_was_deleted(
-    story: Any, tmp_path: Path
+    run_scenario: Any, tmp_path: Path
 ) -> None:
     async def scenario(site: Site) -> None:
         for key in "abc":
@@ -497,10 +505,10 @@ def test_merging_restore_skips_a_first_seen_set_whose_data_was_deleted(
             assert (await other.predicted())[2].stay_deleted >= 2
             assert not [key async for key in other.client.exact.keys("dynamo-ray:first-seen:id:")]
 
-    story(scenario)
+    run_scenario(scenario)
 
 
-def test_a_restore_that_would_leave_a_set_incomplete_is_refused(story: Any) -> None:
+def test_a_restore_that_would_leave_a_set_incomplete_is_refused(run_scenario: Any) -> None:
     async def scenario(site: Site) -> None:
         await site.client.exact.first_seen(["a"], name="ours")
         await site.client.put("k", b"good", w=3)
@@ -515,11 +523,11 @@ def test_a_restore_that_would_leave_a_set_incomplete_is_refused(story: Any) -> N
         await site.restore(overwrite=True, prefix=b"k")
         assert await site.values("k") == {b"good"}
 
-    story(scenario)
+    run_scenario(scenario)
 
 
 def test_outdated_values_of_a_returned_owner_do_not_count_after_a_compaction(
-    story: Any, monkeypatch: pytest.MonkeyPatch
+    run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", 2000)
 
@@ -545,4 +553,4 @@ def test_outdated_values_of_a_returned_owner_do_not_count_after_a_compaction(
         done = await site.restore(dry_run=True, overwrite=True)
         assert done.exact and done.exact.counts == Counts(present=1, only_in_cluster=1)
 
-    story(scenario, settings=Settings(partitions=1))
+    run_scenario(scenario, settings=Settings(partitions=1))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from tests.admin.test_overwrite import Site, story  # noqa: F401 (a fixture)
+from tests.admin.test_overwrite import Site, run_scenario  # noqa: F401 (a fixture)
 
 KINDS = ("ordinary", "exact", "set")
 Model = dict[tuple[str, str], set[bytes]]
@@ -48,7 +48,7 @@ async def change(client: AsyncClient, rng: Random, model: Model, kind: str, key:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_overwriting_restore_agrees_with_a_dict_model(story: Any, seed: int) -> None:  # noqa: F811
+def test_overwriting_restore_agrees_with_a_dict_model(run_scenario: Any, seed: int) -> None:  # noqa: F811
     rng, model = Random(seed), Model()
     # Writers go on changing `busy`, which the prefix selects, and `others`, which it does not.
     quiet, busy, others = keys("p:quiet"), keys("p:busy"), keys("q")
@@ -91,4 +91,4 @@ def test_overwriting_restore_agrees_with_a_dict_model(story: Any, seed: int) -> 
         for name in everything:
             assert await read(client, *name) == model.get(name, set()), name
 
-    story(scenario, nodes=3 + seed % 2)
+    run_scenario(scenario, nodes=3 + seed % 2)
