@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.workloads import Missing
-from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET
+from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET
 
 HOST = "127.0.0.1"
 

@@ -103,7 +103,7 @@ class Served:
         self._idle = (time.process_time() - before) / IDLE_S
 
     async def add(self, member: Member, is_founder: bool = False) -> None:
-        """Start a node and wait until it is connected. Only a founder starts with slots."""
+        """Start a node and wait until it is connected. Only initial nodes start with data."""
         known = self.nodes[0].view if self.nodes else View()
         data_dir = str(self._folder / member.name)
         server = await open_node(

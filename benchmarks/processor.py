@@ -30,7 +30,7 @@ from benchmarks.report import spread
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.native import ENVIRONMENT
 from dynamo_ray.server.node.server import NodeServer
-from dynamo_ray.wire.encryption import ENVIRONMENT as ENCRYPT
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT as ENCRYPT
 
 ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 IDLE_S = 0.5

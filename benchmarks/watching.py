@@ -60,7 +60,7 @@ class Watched(Cluster):
 
 
 async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Sample]:
-    """Time each polling method. Return (CPU milliseconds per poll by method, last reading)."""
+    """Time each polling method. Return (CPU milliseconds per poll by method, last sample)."""
     cluster, history = Watched(nodes, CALM), History()
     taken: Looks = {}
     try:

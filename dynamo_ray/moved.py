@@ -127,6 +127,7 @@ _MOVES = {
     " serving:http_server story:summary verdict:health watching:polling words:formatting",
     ("wire", "wire"): "arrivals:socket_acceptor beats:tick_alignment greeting:handshake_protocol"
     " pacing:handshake_queue turns:flush_scheduler",
+    ("wire", "wire.tls"): "certificates ciphers encryption tls_transport:transport",
 }
 # Renamed classes and functions, which a module also has under their old names once it has been
 # imported by an old path.

@@ -1,4 +1,4 @@
-"""Fits the model's prices to the processor times of this machine.
+"""Fits the model's CPU costs per unit of work (its prices) to the processor times of this machine.
 
 Counting calls slows them down. So small clusters run the same load twice, with the same schedule:
 once to count the work of each step, and once to time it. The prices are those that explain the
@@ -30,7 +30,7 @@ SOCKETS, ROUNDS = 50, 40
 
 
 class Group(NamedTuple):
-    """Steps of similar size: their number, and their means."""
+    """A group of event loop steps of similar size: their count, and their mean work and time."""
 
     role: str
     steps: int

@@ -28,7 +28,7 @@ from benchmarks.workloads import Missing
 def measure(
     workers: Sequence[Ask], rows: list[Row], rounds: int, seconds: float
 ) -> list[dict[Case, list[Turn]]]:
-    """Return each worker's turns of the cases in `rows`, after a round that warms up."""
+    """Return each worker's timed runs of the cases in `rows`, after a round that warms up."""
     cases = cases_of(rows)
     for ask in workers:
         ask("prepare", cases)

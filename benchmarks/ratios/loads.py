@@ -21,7 +21,7 @@ CHUNKS = {IN_FLIGHT: 3000, TASKS: 1000, THREADS: 1000}
 
 
 class Turn(NamedTuple):
-    """The result of one case's turn. Times are seconds per call, and include calls that failed."""
+    """One timed run of a case. Times are seconds per call, and include calls that failed."""
 
     wall_s: float
     cpu_s: float

@@ -47,8 +47,8 @@ from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.ray_worker import lower_oom_score
-from dynamo_ray.wire import encryption
 from dynamo_ray.wire.keys import CLIENT, PEER
+from dynamo_ray.wire.tls import encryption
 
 Founding = dict[str, Any]
 ANSWER_S = 5.0

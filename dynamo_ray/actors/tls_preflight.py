@@ -14,9 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from dynamo_ray.wire.certificates import cert_paths, load
-from dynamo_ray.wire.encryption import SECRET, check_method
 from dynamo_ray.wire.errors import CertificateError
+from dynamo_ray.wire.tls.certificates import cert_paths, load
+from dynamo_ray.wire.tls.encryption import SECRET, check_method
 
 
 def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:

@@ -47,7 +47,7 @@ class StoredCluster:
     secrets: list[bytes]
     is_new: bool  # this call of `start` created the cluster
     node_memory: str = ""  # "" means the default (server/host.py)
-    encrypt: str = ""  # "" means no encryption (wire/encryption.py)
+    encrypt: str = ""  # "" means no encryption (wire/tls/encryption.py)
     redis_port: int | None = None
     spread: bool = False  # its machines are named by their disks, not by Ray labels
     follow_machines: float = 0.0  # seconds until a lost machine is replaced, or 0 for off

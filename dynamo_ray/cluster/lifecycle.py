@@ -23,7 +23,7 @@ from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
-from dynamo_ray.wire.certificates import WILDCARD_HOSTS
+from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
 _log = logging.getLogger("dynamo_ray.start")

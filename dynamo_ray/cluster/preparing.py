@@ -33,9 +33,9 @@ from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectory
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.ownership import check_ownership
-from dynamo_ray.wire.encryption import SECRET, check_method
 from dynamo_ray.wire.errors import CertificateError
 from dynamo_ray.wire.keys import SECRET_BYTES
+from dynamo_ray.wire.tls.encryption import SECRET, check_method
 
 _log = logging.getLogger("dynamo_ray.start")
 

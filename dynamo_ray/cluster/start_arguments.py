@@ -41,8 +41,8 @@ from dynamo_ray.core.setting_changes import (
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 from dynamo_ray.server.host import MemoryBudget, cores
-from dynamo_ray.wire.certificates import RAY
-from dynamo_ray.wire.encryption import SECRET
+from dynamo_ray.wire.tls.certificates import RAY
+from dynamo_ray.wire.tls.encryption import SECRET
 
 NODES = 5
 MIN_MEMORY = 128 * 2**20

@@ -37,7 +37,7 @@ from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
-from dynamo_ray.wire.encryption import SECRET
+from dynamo_ray.wire.tls.encryption import SECRET
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster

@@ -12,10 +12,10 @@ from typing import Any
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.redis.connection import RedisConnection
 from dynamo_ray.redis.server import RedisServer
-from dynamo_ray.wire.encryption import TLS_BYTE, ServerTls
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.tls.encryption import TLS_BYTE, ServerTls
+from dynamo_ray.wire.tls.transport import TlsTransport
 
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 128  # beyond the limit on connections; as many sockets may still be silent

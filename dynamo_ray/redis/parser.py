@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
-from dynamo_ray.wire.encryption import TLS_BYTE
+from dynamo_ray.wire.tls.encryption import TLS_BYTE
 
 MAX_LINE_BYTES = 64 * 1024  # of an inline command
 MAX_HEADER_BYTES = 32

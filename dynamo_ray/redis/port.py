@@ -24,8 +24,8 @@ from dynamo_ray.redis.lua import workers
 from dynamo_ray.redis.server import RedisServer
 from dynamo_ray.server import host
 from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
-from dynamo_ray.wire.encryption import SECRET
 from dynamo_ray.wire.keys import client_token
+from dynamo_ray.wire.tls.encryption import SECRET
 
 RETRY_S = 0.2
 POLL_S = 0.01

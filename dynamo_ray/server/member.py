@@ -45,7 +45,6 @@ from dynamo_ray.server.process_metrics import ProcessMetrics
 from dynamo_ray.server.ray_worker import advice
 from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.encryption import ENVIRONMENT, remember
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
@@ -54,6 +53,7 @@ from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.tick_alignment import until_next_tick
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT, remember
 
 CONNECT_POLL_S = 0.005
 # Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two

@@ -35,7 +35,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 class InlineLoop(asyncio.SelectorEventLoop):
-    """An event loop that lends its members to C code while it waits."""
+    """An event loop in which C code serves simple requests while the loop waits."""
 
     def __init__(self) -> None:
         compiled = module()

@@ -12,8 +12,8 @@ cannot be replayed, reflected or altered. The proofs also cover the TLS channel,
 relayed to another connection. The server reveals its identity only after the client's proof.
 
 Only TLS protects the messages after the handshake. A server that requires TLS refuses a plaintext
-HELLO with authenticated instructions for reconnecting (wire/encryption.py). Any other REFUSAL is
-unauthenticated and can only end the attempt. Its message is truncated and stripped of control
+HELLO with authenticated instructions for reconnecting (wire/tls/encryption.py). Any other REFUSAL
+is unauthenticated and can only end the attempt. Its message is truncated and stripped of control
 characters before it is shown.
 """
 

@@ -13,17 +13,6 @@ from typing import cast
 
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection, Handler
-from dynamo_ray.wire.encryption import (
-    REJECTED_HINT,
-    TLS_ERRORS,
-    channel_binding,
-    client_context,
-    is_tls_error,
-    known_encryption,
-    remember,
-    sends_certificate,
-    tls_error,
-)
 from dynamo_ray.wire.errors import (
     BusyError,
     CertificateError,
@@ -48,7 +37,18 @@ from dynamo_ray.wire.handshake import (
 )
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.tls.encryption import (
+    REJECTED_HINT,
+    TLS_ERRORS,
+    channel_binding,
+    client_context,
+    is_tls_error,
+    known_encryption,
+    remember,
+    sends_certificate,
+    tls_error,
+)
+from dynamo_ray.wire.tls.transport import TlsTransport
 
 CLOSED = "the other side closed the connection during the handshake"
 ConnectionFactory = Callable[[Welcome | ClientInfo], Connection]

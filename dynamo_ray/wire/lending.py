@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dynamo_ray.wire.ciphers import Cipher, PythonCipher
 from dynamo_ray.wire.frames import FrameReader
 from dynamo_ray.wire.handshake import ClientInfo, Welcome
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.send_queue import CLOSED_THERE, QueuedConnection
+from dynamo_ray.wire.tls.ciphers import Cipher, PythonCipher
 
 # Takes the socket back from other threads. Returns their unprocessed input, and whether the socket
 # is closed.

@@ -20,7 +20,6 @@ from typing import Any
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection, Handler
-from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, ServerTls
 from dynamo_ray.wire.errors import (
     EncryptedError,
     FrameError,
@@ -45,7 +44,8 @@ from dynamo_ray.wire.handshake_protocol import HandshakeProtocol
 from dynamo_ray.wire.keys import keys_by_id
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.tls.encryption import NO_TLS, TLS_BYTE, ServerTls
+from dynamo_ray.wire.tls.transport import TlsTransport
 
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0

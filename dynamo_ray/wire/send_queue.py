@@ -20,12 +20,12 @@ from contextvars import Context
 from typing import Any, cast
 
 from dynamo_ray.wire.calls import PendingCalls
-from dynamo_ray.wire.ciphers import Cipher
 from dynamo_ray.wire.errors import Failure, FrameError, FrameFault
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from dynamo_ray.wire.options import Options, ignore
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.tls.ciphers import Cipher
+from dynamo_ray.wire.tls.transport import TlsTransport
 
 CLOSED_HERE = "closed by this side"
 CLOSED_THERE = "closed by the other side"

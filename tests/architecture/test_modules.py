@@ -49,7 +49,7 @@ NOT_SIMULATED = {
     "dynamo_ray/server/process_metrics.py",  # measures the real process
     "dynamo_ray/server/gossip_driver.py",  # imports Random only as a type
     "dynamo_ray/wire/peers.py",  # imports Random only as a type
-    "dynamo_ray/wire/certificates.py",  # formats dates
+    "dynamo_ray/wire/tls/certificates.py",  # formats dates
 }
 
 PRIVATE_RAY = re.compile(

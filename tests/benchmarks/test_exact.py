@@ -16,39 +16,39 @@ SPACE = workloads.Keyspace(keys=100)
 
 
 async def beside(
-    folder: Path, story: Callable[[exact.Strict, exact.Exact], Awaitable[None]]
+    folder: Path, scenario: Callable[[exact.Strict, exact.Exact], Awaitable[None]]
 ) -> None:
-    """Start a loopback cluster and call `story` with its strict and exact benchmark clients."""
+    """Start a loopback cluster and call `scenario` with its strict and exact benchmark clients."""
     async with Loopback(folder, nodes=3, settings=Settings(partitions=8)) as cluster:
         strict = exact.Strict()
         strict._client = (await cluster.connect()).with_options(strict=True)
         other = exact.Exact(strict)
         await other.start()
-        await story(strict, other)
+        await scenario(strict, other)
 
 
 def test_strict_and_exact_contestants_return_stored_values(tmp_path: Path) -> None:
-    async def story(strict: exact.Strict, other: exact.Exact) -> None:
+    async def scenario(strict: exact.Strict, other: exact.Exact) -> None:
         again = exact.StrictAgain(strict)
         await again.start()
         for contestant in (strict, again, other):
             await workloads.load_and_check(contestant, SPACE)
 
-    run_for_real(beside(tmp_path, story))
+    run_for_real(beside(tmp_path, scenario))
 
 
 def test_put_new_is_refused_for_existing_exact_key(tmp_path: Path) -> None:
-    async def story(_: exact.Strict, other: exact.Exact) -> None:
+    async def scenario(_: exact.Strict, other: exact.Exact) -> None:
         await other.put_new(b"1")
         await other.put(b"new-%012d" % 1, b"somebody")
         with pytest.raises(ConditionFailedError):
             await other.put_new(b"2")
 
-    run_for_real(beside(tmp_path, story))
+    run_for_real(beside(tmp_path, scenario))
 
 
 def test_missing_addition_ends_benchmark_run(tmp_path: Path) -> None:
-    async def story(_: exact.Strict, other: exact.Exact) -> None:
+    async def scenario(_: exact.Strict, other: exact.Exact) -> None:
         add = workloads.call_of(other, "add", SPACE)
         await workloads.closed_loop(add, 64, 500, 60)
         assert await exact.check_sum(other) == "exact key counted all of 500 additions"
@@ -56,4 +56,4 @@ def test_missing_addition_ends_benchmark_run(tmp_path: Path) -> None:
         with pytest.raises(AssertionError, match="exact key counted 500 of 501"):
             await exact.check_sum(other)
 
-    run_for_real(beside(tmp_path, story))
+    run_for_real(beside(tmp_path, scenario))

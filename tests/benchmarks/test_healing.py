@@ -30,7 +30,7 @@ def test_round_with_too_few_missing_keys_is_refused() -> None:
         replace(HEALED, lacked=12, brought=1000).check()
 
 
-def test_round_healed_mostly_without_comparisons_is_refused() -> None:
+def test_round_is_rejected_if_anti_entropy_repaired_too_few_keys() -> None:
     with pytest.raises(SystemExit, match="something else repaired it"):
         replace(HEALED, brought=3).check()
 
@@ -57,14 +57,14 @@ def test_repaired_keys_include_pulled_and_pushed_ones() -> None:
         ({}, False),  # the node does not answer
     ],
 )
-def test_node_is_quiet_only_if_no_comparison_is_due(
+def test_node_is_idle_only_if_no_anti_entropy_exchange_is_due(
     repair: dict[str, object], expected: bool
 ) -> None:
     assert is_quiet(repair) is expected
 
 
 def test_missing_writes_are_counted_before_repair_begins(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         # Comparisons start two seconds after the node returns, and hints are disabled.
         times = Times(timeout_s=0.5, suspect_s=2.0)
         settings = Settings(partitions=2, times=times, limits=Limits(**healing.NO_HINTS))
@@ -88,4 +88,4 @@ def test_missing_writes_are_counted_before_repair_begins(tmp_path: Path) -> None
             assert lacking(await copies.at(node), wanted) == 300
             copies.close()
 
-    run_for_real(story())
+    run_for_real(scenario())

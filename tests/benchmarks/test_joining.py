@@ -18,7 +18,7 @@ def a_window(p50_ms: float, p99_ms: float, failed: int = 0, elapsed_s: float = 1
     return Window(Round(tuple(latencies), elapsed_s), failed)
 
 
-def test_windows_are_compared_within_their_round() -> None:
+def test_latencies_during_a_join_are_compared_within_their_round() -> None:
     """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     starting = a_window(1.1, 18, elapsed_s=2.0)
     rounds = [
@@ -47,7 +47,7 @@ def test_windows_are_compared_within_their_round() -> None:
     ]
 
 
-def test_failures_in_quiet_windows_are_reported() -> None:
+def test_failures_outside_a_membership_change_are_reported() -> None:
     quiet = a_window(1, 9, 4), a_window(1, 9, 1)
     lines = joining.told([Change(*quiet, a_window(1, 9), a_window(1, 9), 50_000, 60_000_000)])
     assert lines[-1] == "failed: 5 of 2,000 of the quiet windows"

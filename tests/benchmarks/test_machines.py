@@ -50,7 +50,7 @@ def test_independent_clusters_scale_linearly() -> None:
     assert not any(point.latencies.failed for point in points.values())
 
 
-def test_fit_finds_the_prices_behind_times() -> None:
+def test_fit_recovers_the_cpu_costs_from_measured_times() -> None:
     work = (10, 0), (20, 300), (30, 6000)
     groups = [Group(CLIENT, 5, calls, size, 3 * calls + 0.01 * size) for calls, size in work]
     assert least_squares(groups) == pytest.approx((3, 0.01))
@@ -71,7 +71,7 @@ def test_command_draws_the_curve_and_ends_with_the_smallest_gain(
 
 
 @pytest.mark.slow
-def test_every_role_is_charged_for_its_calls() -> None:
+def test_nodes_coordinators_and_clients_are_all_charged_cpu_time() -> None:
     assert all(fit_prices(operations=500).call_s.values())
 
 

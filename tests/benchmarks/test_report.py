@@ -73,7 +73,7 @@ class TestFigure:
         found = report.figure([flat(4.0, 60)] * 2, [flat(2.0, 2000)] * 2, "p999_ms")
         assert found == (None, None, True)
 
-    def test_a_short_baseline_does_not_change_the_value(self) -> None:
+    def test_baseline_with_few_calls_does_not_change_another_stores_percentile(self) -> None:
         found = report.figure([flat(4.0, 1000)] * 2, [flat(2.0, 60)] * 2, "p99_ms")
         assert (found.value, found.pooled) == (4.0, False)
         assert found.ratio == pytest.approx(2.0)

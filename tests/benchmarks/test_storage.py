@@ -46,7 +46,7 @@ def test_memory_overhead_per_key_is_below_target(
 
 
 def test_single_node_serves_and_recovers_after_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         node, space = Alone("alone"), Keyspace(keys=2000)
         await node.start()
         try:
@@ -61,4 +61,4 @@ def test_single_node_serves_and_recovers_after_restart(tmp_path: Path) -> None:
         finally:
             await node.close()
 
-    uvloop.run(asyncio.wait_for(story(), 40))
+    uvloop.run(asyncio.wait_for(scenario(), 40))

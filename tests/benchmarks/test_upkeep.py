@@ -35,7 +35,7 @@ def test_ratios_are_taken_within_rounds() -> None:
 
 
 @pytest.mark.parametrize(("marked", "bare"), [(0, 0), (300, 300)])
-def test_run_is_refused_if_marking_switch_has_no_effect(marked: int, bare: int) -> None:
+def test_run_is_rejected_if_disabling_merkle_updates_has_no_effect(marked: int, bare: int) -> None:
     upkeep.check(a_round(1, 1, 1))
     taken = {
         "marking": a_window(1, marked),
@@ -46,8 +46,8 @@ def test_run_is_refused_if_marking_switch_has_no_effect(marked: int, bare: int) 
         upkeep.check(taken)
 
 
-def test_marking_can_be_switched_off_and_on(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_merkle_updates_can_be_switched_off_and_on(tmp_path: Path) -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=8, times=Times(repair_s=upkeep.ONCE_S))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client, nodes = await cluster.connect(), list(cluster.nodes.values())
@@ -66,6 +66,6 @@ def test_marking_can_be_switched_off_and_on(tmp_path: Path) -> None:
             assert stale == [30, 0, 30]  # ten keys on each of three nodes
 
     try:
-        run_for_real(story())
+        run_for_real(scenario())
     finally:
         mock.patch.stopall()

@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 from dynamo_ray.process import forks, subprocesses
-from dynamo_ray.wire import encryption
+from dynamo_ray.wire.tls import encryption
 from tests.support.loopback import Threaded
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 

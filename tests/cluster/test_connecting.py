@@ -25,8 +25,8 @@ from dynamo_ray.profiles import files as config
 from dynamo_ray.profiles import lookup
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.server.coordinator import embedded_restarts
-from dynamo_ray.wire.encryption import AUTHORITY
 from dynamo_ray.wire.keys import client_token
+from dynamo_ray.wire.tls.encryption import AUTHORITY
 from tests.client.contract import fresh
 from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run

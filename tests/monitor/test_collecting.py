@@ -15,7 +15,7 @@ from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.monitor import collecting
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.samples import Sample
-from dynamo_ray.wire.encryption import ENVIRONMENT
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture

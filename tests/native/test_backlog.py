@@ -132,7 +132,7 @@ def test_backlog_empties_while_no_node_answers(overload):
     assert overload.outcomes().total() == 120
 
 
-def test_backlog_outlasts_a_client_and_a_node(overload):
+def test_backlog_is_served_after_a_client_and_a_node_are_lost(overload):
     with overload.paused_nodes():
         overload.send(overload.gets(20))
         overload.clients[3].kill()
@@ -153,7 +153,7 @@ def test_coordinator_that_leaves_answers_its_backlog(overload):
     assert overload.outcomes() == {"ok": LIMIT, Code.NOT_READY: 120 - LIMIT}
 
 
-def test_request_for_python_takes_no_others_along(overload, monkeypatch):
+def test_slow_path_request_leaves_later_requests_on_the_fast_path(overload, monkeypatch):
     retry = replace(overload.gets(1)[0], options=RequestOptions(0, False, again=True))
     with counting(monkeypatch, Coordinator, "_count_begun") as in_python:
         with overload.paused_nodes():
@@ -183,7 +183,7 @@ def test_only_puts_that_a_slow_node_would_mint_take_the_slow_path(overload, monk
 
 
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.slow)])
-def test_rules_hold_under_faults_while_requests_wait(monkeypatch, seeds):
+def test_invariants_hold_under_faults_while_the_coordinator_has_a_backlog(monkeypatch, seeds):
     usual = Coordinator.allowance
     monkeypatch.setattr(Coordinator, "allowance", lambda *args: usual(*args)._replace(requests=1))
     results = [run_seed(seed, native=True, inline_serving=True, clients=4) for seed in seeds]

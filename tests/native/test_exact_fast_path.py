@@ -104,7 +104,7 @@ class Owner:
         return fast if is_taken else None, slow[0] if slow else None
 
 
-def test_node_gives_the_same_readings_on_both_paths() -> None:
+def test_node_answers_exact_reads_alike_in_c_and_python() -> None:
     seen: Counter[str] = Counter()
     for seed in range(20):
         owner = Owner(random.Random(seed))
@@ -122,14 +122,14 @@ def test_owner_refuses_a_read_with_another_epoch() -> None:
     assert effects == [SendReply("coordinator", OTHER_EPOCH)]
 
 
-def test_owner_gives_no_reading_while_it_gives_its_slot_away() -> None:
+def test_owner_answers_no_quorum_read_while_it_transfers_its_replica() -> None:
     owner = Owner(random.Random(0))
     owner.exact.on_synced(1 << 60)
     owner.node.source.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
 
-def test_owner_gives_no_reading_if_it_has_lost_votes() -> None:
+def test_owner_answers_no_quorum_read_after_losing_its_paxos_state() -> None:
     owner = Owner(random.Random(0))
     owner.exact.acceptor.stop_voting(range(RING.partitions))
     owner.exact.on_synced(1 << 60)
@@ -140,7 +140,7 @@ def test_owner_gives_no_reading_if_it_has_lost_votes() -> None:
 
 
 class ScriptedOwner:
-    """Answers quorum reads with readings that differ from the other owners' at a given rate."""
+    """Answers quorum reads with replies that differ from the other owners' at a given rate."""
 
     def __init__(self, node: bytes, differences: float) -> None:
         self._node, self._differences = node, differences
@@ -200,7 +200,7 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
 
 
 @pytest.mark.parametrize("faults", [0, 0.03, 0.2])
-def test_coordinator_reads_the_same_on_both_paths(clock: Clock, faults: float) -> None:  # noqa: F811
+def test_coordinator_answers_exact_reads_alike_in_c_and_python(clock: Clock, faults: float) -> None:  # noqa: F811
     async def scenario() -> None:
         begun = proposed = 0
         for seed in range(10):
@@ -217,7 +217,7 @@ def test_coordinator_reads_the_same_on_both_paths(clock: Clock, faults: float) -
 # ---- a whole cluster
 
 
-def test_quorum_reads_stop_while_a_node_has_an_earlier_level(tmp_path: Path) -> None:
+def test_quorum_reads_stop_while_a_node_has_an_older_feature_level(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             client, server = await cluster.connect(), cluster.coordinators["c1"]

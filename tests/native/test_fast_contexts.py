@@ -41,15 +41,15 @@ OWNERS = RING.owners(PARTITION)
 (SPARE,) = set(NODES) - set(OWNERS)
 
 
-def on_both_paths(clock: Clock, story: Callable[[Cluster], None]) -> Cluster:
-    """Run a story with and without the fast path, compare the results, and return the first."""
+def on_both_paths(clock: Clock, scenario: Callable[[Cluster], None]) -> Cluster:
+    """Run a scenario with and without the fast path, compare the results, and return the first."""
 
     async def both() -> Cluster:
         clusters = []
         for with_fast_path in (True, False):
             clock.now, clock.wall_ms = NOW_MS / 1000, WALL_MS
             clusters.append(Cluster(clock, with_fast_path))
-            story(clusters[-1])
+            scenario(clusters[-1])
             if with_fast_path:
                 clusters[0].server._fast_path.on_tick(clock.now)  # reports its stale reads
         fast, slow = clusters
@@ -98,8 +98,8 @@ def tick(cluster: Cluster) -> None:
     cluster.tick()
 
 
-def test_dynamos_calls_stay_on_the_fast_path(clock: Clock) -> None:
-    def story(cluster: Cluster) -> None:
+def test_requests_with_contexts_stay_on_the_fast_path(clock: Clock) -> None:
+    def scenario(cluster: Cluster) -> None:
         ask(cluster, put(b"empty", read(cluster)[1]))
         _, context = read(cluster)
         for value in (b"milk", b"eggs"):
@@ -113,7 +113,7 @@ def test_dynamos_calls_stay_on_the_fast_path(clock: Clock) -> None:
             clock.wall_ms += 1000
         ask(cluster, put(None, read(cluster)[1]))
 
-    cluster = on_both_paths(clock, story)
+    cluster = on_both_paths(clock, scenario)
     counted = fast_path_keys(cluster.server._fast_path)
     assert counted == {"get": 7, "put": 5, "delete": 1, "exact_get": 0} and not cluster.left
 
@@ -135,7 +135,7 @@ def forgeries(token: bytes) -> list[bytes]:
 def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: int) -> None:
     """The C code verifies four contexts at a time."""
 
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         (token,) = ask(cluster, put(b"first")).contexts
         for number, forged in enumerate(forgeries(token)):
             contexts = [forged if row == number % count else token for row in range(count)]
@@ -145,18 +145,18 @@ def test_forged_context_is_refused_at_any_place_in_a_batch(clock: Clock, count: 
             assert failure[:2] == (number % count, Code.INVALID_CONTEXT)
         ask(cluster, replace(batch, contexts=[token] * count, values=[b"valid"] * count))
 
-    assert on_both_paths(clock, story).begun == 2
+    assert on_both_paths(clock, scenario).begun == 2
 
 
 def test_absolute_expiry_is_refused_until_all_members_know_it(clock: Clock) -> None:
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         for is_known in (True, False, True):
             cluster.server._features.all_support = lambda level, is_known=is_known: is_known
             cluster.server.on_view(False)
             reply = ask(cluster, put(b"%d" % len(cluster.answers), None, absolute_ttl(WALL_MS)))
             assert (reply == NO_KEEP_EXPIRY) != is_known
 
-    assert on_both_paths(clock, story).begun == 2
+    assert on_both_paths(clock, scenario).begun == 2
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
@@ -164,7 +164,7 @@ def test_absolute_expiry_is_refused_until_all_members_know_it(clock: Clock) -> N
 def test_put_goes_to_a_stand_in_on_the_fast_path(clock: Clock, down: bytes, strict: bool) -> None:
     minter, other = (owner for owner in OWNERS if owner != down)
 
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         cluster.suspect(frozenset({down}))
         send(cluster, put(b"milk", strict=strict))
         deliver_to(cluster, minter, SPARE)
@@ -174,18 +174,18 @@ def test_put_goes_to_a_stand_in_on_the_fast_path(clock: Clock, down: bytes, stri
         assert cluster.nodes[SPARE].replica.hints.of_key == {b"key": down}
         assert not cluster.nodes[other].replica.hints.of_key
 
-    cluster = on_both_paths(clock, story)
+    cluster = on_both_paths(clock, scenario)
     assert (cluster.begun, cluster.left, cluster.server.in_flight) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])
 def test_put_with_one_owner_left_needs_a_sloppy_quorum(clock: Clock, strict: bool) -> None:
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         cluster.suspect(frozenset(OWNERS[:2]))
         assert bool(ask(cluster, put(b"milk", strict=strict)).failures) == strict
         assert ask(cluster, put(b"eggs", quorum=3, strict=strict)).failures
 
-    assert on_both_paths(clock, story).begun == (not strict)
+    assert on_both_paths(clock, scenario).begun == (not strict)
 
 
 def overtake(cluster: Cluster) -> None:
@@ -204,7 +204,7 @@ def merges_sent(cluster: Cluster) -> int:
 def test_get_that_overtakes_a_put_stays_on_the_fast_path(
     clock: Clock, order: tuple[int, ...], quorum: int
 ) -> None:
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         overtake(cluster)
         clock.wall_ms += RECENT_MS - 1
         send(cluster, ClientGet((b"key",), RequestOptions(quorum, False)))
@@ -216,22 +216,24 @@ def test_get_that_overtakes_a_put_stays_on_the_fast_path(
         cluster.drain(together=False)
         assert merges_sent(cluster) == 3 and b"key" in cluster.nodes[OWNERS[2]].maps[PARTITION]
 
-    assert on_both_paths(clock, story).begun == 2
+    assert on_both_paths(clock, scenario).begun == 2
 
 
-def test_older_difference_is_repaired_at_once(clock: Clock) -> None:
-    def story(cluster: Cluster) -> None:
+def test_replica_that_lacks_an_old_write_is_repaired_at_once(clock: Clock) -> None:
+    def scenario(cluster: Cluster) -> None:
         overtake(cluster)
         clock.wall_ms += RECENT_MS
         assert read(cluster)[0] == {b"milk"}
         assert b"key" in cluster.nodes[OWNERS[2]].maps[PARTITION]
 
-    on_both_paths(clock, story)
+    on_both_paths(clock, scenario)
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_owner_that_doubts_its_copy_does_not_count(clock: Clock, place: int) -> None:
-    def story(cluster: Cluster) -> None:
+def test_owner_with_incomplete_data_does_not_count_towards_the_read_quorum(
+    clock: Clock, place: int
+) -> None:
+    def scenario(cluster: Cluster) -> None:
         overtake(cluster)
         cluster.nodes[OWNERS[2]].replica.doubted |= {PARTITION}
         send(cluster, ClientGet((b"key",), RequestOptions(2, True)))
@@ -241,13 +243,13 @@ def test_owner_that_doubts_its_copy_does_not_count(clock: Clock, place: int) -> 
         deliver_to(cluster, OWNERS[1])
         assert cluster.answers[-1][1].states[0] is not None
 
-    on_both_paths(clock, story)
+    on_both_paths(clock, scenario)
 
 
 def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) -> None:
     keys = [b"key %d" % number for number in range(3)]
 
-    def story(cluster: Cluster) -> None:
+    def scenario(cluster: Cluster) -> None:
         rng = random.Random(4)
         for _ in range(500):
             clock.wall_ms = rng.choice((7, 50, 50, WALL_MS))  # the versions were minted at 7
@@ -266,5 +268,5 @@ def test_any_copies_are_merged_and_repaired_as_on_the_slow_path(clock: Clock) ->
                 if rng.random() < 0.05:
                     tick(cluster)
 
-    cluster = on_both_paths(clock, story)
+    cluster = on_both_paths(clock, scenario)
     assert 100 < cluster.left < cluster.begun - 100

@@ -275,7 +275,7 @@ def test_key_stays_on_fast_path_when_owners_take_turns_to_mint() -> None:
     assert [node.taken for node in nodes] == [6] * 3
 
 
-def test_excess_marks_are_dropped_as_on_slow_path() -> None:
+def test_excess_duplicate_put_markers_are_dropped_as_on_the_slow_path() -> None:
     marks = {MARK + bytes([number]) * 16 + bytes(6): 5 for number in range(MAX_IDLE_MARKS + 1)}
     plain, fast = Served(), Served(with_fast_path=True)
     for node in (plain, fast):

@@ -108,7 +108,7 @@ def test_members_without_c_code_use_uvloop(monkeypatch):
         loop.close()
 
 
-def test_requests_in_leases_are_counted_logged_and_recovered(tmp_path, monkeypatch):
+def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
@@ -141,7 +141,7 @@ def test_requests_in_leases_are_counted_logged_and_recovered(tmp_path, monkeypat
     run(scenario())
 
 
-def test_lease_writes_the_same_log_as_python(tmp_path, monkeypatch):
+def test_c_code_writes_the_same_log_as_python(tmp_path, monkeypatch):
     """Python encodes the records of the returned states again, at the same place in a new log."""
 
     async def scenario():
@@ -197,7 +197,7 @@ def file_size_limit(size):
         signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_lease_shows_no_change_before_it_is_durable(tmp_path, monkeypatch):
+def test_c_code_shows_no_change_before_it_is_durable(tmp_path, monkeypatch):
     """At durability `synced`, a mint and a read of its key both wait for the fsync."""
 
     async def scenario():
@@ -217,7 +217,7 @@ def test_lease_shows_no_change_before_it_is_durable(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("limit", ["segment", "put ids", "memory check"])
-def test_lease_ends_when_the_node_reaches_a_limit(tmp_path, monkeypatch, limit):
+def test_c_code_returns_to_python_when_the_node_reaches_a_limit(tmp_path, monkeypatch, limit):
     """Ten connections each send a mint, and the node reads all of them after one wait."""
 
     async def scenario():
@@ -256,7 +256,7 @@ def test_replies_that_the_socket_does_not_take_arrive_whole_and_in_order(tmp_pat
     run(scenario())
 
 
-def test_requests_beyond_the_allowance_wait_in_the_queue(tmp_path):
+def test_requests_beyond_the_fast_paths_limit_wait_in_the_queue(tmp_path):
     async def scenario():
         settings = Settings(limits=Limits(in_flight=4))
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
@@ -277,7 +277,7 @@ def test_requests_beyond_the_allowance_wait_in_the_queue(tmp_path):
     run(scenario())
 
 
-def test_error_in_a_lease_closes_only_its_connection(tmp_path, monkeypatch):
+def test_error_while_serving_in_c_closes_only_its_connection(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             failing, other = await Peer.of(cluster), await Peer.of(cluster)
@@ -327,7 +327,7 @@ while os.write(fd, frame) and select.select([fd], [], [], 30)[0] and os.read(fd,
 """
 
 
-def test_closed_connections_leave_no_link(tmp_path):
+def test_event_loop_forgets_closed_connections(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             for _ in range(20):
@@ -397,7 +397,7 @@ def test_append_that_is_repeated_after_a_torn_frame_is_recovered(tmp_path, monke
     run(scenario())
 
 
-def test_changes_of_a_lease_reach_the_merkle_trees(tmp_path):
+def test_writes_served_in_c_reach_the_merkle_trees(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peers = [await Peer.of(cluster) for _ in range(5)]
@@ -471,7 +471,7 @@ def exchange_in_pieces(peer, values, pause_s):
     return replies
 
 
-@pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["in one lease", "across leases"])
+@pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["within a tick", "across ticks"])
 def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
@@ -485,7 +485,7 @@ def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monk
             assert [one.payload for one in versions] == values
             assert [one.dot.counter for one in versions] == list(range(1, len(values) + 1))
             if pause_s > 0.01:
-                assert in_python, "a tick ends the lease in the middle of a frame"
+                assert in_python, "a tick ends inline serving in the middle of a frame"
             else:
                 in_c = sum(map(len, values)) - sum(len(data) for (data,) in in_python)
                 assert in_c > 100_000, "no large frame was put together in C"

@@ -7,39 +7,30 @@ import tracemalloc
 from array import array
 from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 from zlib import crc32
 
 import pytest
 
-from dynamo_ray import native
-from dynamo_ray.admin.status import status
 from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
 from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
-from dynamo_ray.core.replica.forest import DirtyKeys, Hasher, MerkleForest
-from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.deltas import DELTA, STATE, is_delta
+from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import clock_of, is_simple
-from dynamo_ray.native import ENVIRONMENT, CompiledHasher, compiled_node, module, new_map
+from dynamo_ray.core.versions.version import clock_of
+from dynamo_ray.native import compiled_node, module, new_map
 from dynamo_ray.server.node.storage import size_of
 from dynamo_ray.storage.codec import Columns, encode_columns
-from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.frames import BATCH, DELTAS, StoreId
+from dynamo_ray.storage.frames import BATCH, DELTAS
 from dynamo_ray.storage.frames import frame as frame_of_log
-from dynamo_ray.storage.log import PACKED_BYTES_MAX, Log
 from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
 from tests.core.histories import placement
-from tests.support.loopback import Loopback, run
 
 compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
 
@@ -221,6 +212,8 @@ def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
         for frame in history(seed, Served(NODES[1]), plain, 200):
             assert plain.ask(frame) == fast.ask(frame) == ahead.ask(frame), seed
             assert plain.records() == fast.records() == ahead.records(), seed
+            for one in (plain, fast, ahead):
+                one.log.clear()  # so that each record is compared only once
             requests += 1
         taken += fast.taken
         logged_first += ahead.logged_first
@@ -398,7 +391,7 @@ def test_fast_path_skips_messages_that_expect_no_answer() -> None:
 
 
 @compiled
-def test_fast_path_skips_mints_for_keys_whose_life_has_ended() -> None:
+def test_fast_path_skips_puts_to_keys_that_need_a_new_writer_id() -> None:
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(1)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     for is_over in (True, False):
@@ -421,7 +414,7 @@ def test_fast_path_skips_requests_whose_epoch_does_not_fit_all_keys() -> None:
     node.fast_path.end()
 
 
-def test_fast_path_request_does_not_overtake_a_general_message() -> None:
+def test_fast_path_request_does_not_overtake_a_slow_path_message() -> None:
     """After a slow-path message, later frames take the slow path too. A ping is exempt."""
     frames = [
         pack((call, kind)) for call, kind in ((7, PING), (1, 12), (3, 99), (9, PING), (5, 12))
@@ -521,106 +514,6 @@ def test_fast_path_column_behaves_like_a_list() -> None:
 
 
 @compiled
-def test_compiled_merkle_trees_equal_those_of_python() -> None:
-    """The trees cover simple and other states of many sizes, with several keys per bucket."""
-    plain = Served()
-    for seed in range(8):
-        for frame in history(seed, Served(NODES[1]), plain, 100):
-            plain.ask(frame)
-    of: dict[bytes, bytes] = {}
-    for number, state in enumerate(state for of in plain.maps for state in of.values()):
-        of |= {b"%d of %d" % (number, copy): state for copy in range(20)}
-    assert 20 < sum(not is_simple(state) for state in of.values()) < len(of) - 20
-    table = new_map()
-    table.update(of)
-    general, fast = MerkleForest([of]), MerkleForest([table])
-    fast.hasher = CompiledHasher(module())
-    for changed in ([], [b"0 of 0"], list(of)[:500]):
-        of |= zip(changed, reversed(list(of.values())), strict=False)
-        table.update(of)
-        for forest in (general, fast):
-            forest.on_changed([0] * len(changed), changed)
-            while not forest.is_up_to_date(0):
-                forest.on_tick()
-        assert general.branches(0) == fast.branches(0) != bytes(WIDTH)
-        assert [general.buckets(0, i) for i in range(32)] == [fast.buckets(0, i) for i in range(32)]
-
-
-@compiled
-def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
-    rng = random.Random(9)
-    for _ in range(200):
-        marks: list[DirtyKeys] = []
-        for _ in range(rng.randrange(5)):
-            keys = [rng.randbytes(rng.randrange(40)) for _ in range(rng.randrange(20))]
-            marks.append(([rng.randrange(6) for _ in keys], tuple(keys)))
-        general, fast = ({at: bytearray(BUCKETS) for at in (0, 1, 4)} for _ in range(2))
-        if nonempty := [mark for mark in marks if mark[1]]:  # also test the fast path's own columns
-            keys, partitions = of_one_route(20)
-            node = Served(with_fast_path=True)
-            node.fast_path.begin(RING, NOW_MS, WALL_MS)
-            node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"v"))[HEADER_BYTES:])
-            changes = node.fast_path.end()[-1]
-            assert changes is not None
-            marks += [nonempty[0], (changes.partitions, changes.keys)]
-        Hasher().mark_stale(general, marks)
-        CompiledHasher(module()).mark_stale(fast, marks)
-        assert general == fast
-    for stale, invalid in (
-        ({0: bytearray(BUCKETS)}, ([0], [b"a", b"b"])),
-        ({0: bytearray(BUCKETS)}, ([0], ["text"])),
-        ({0: bytearray(BUCKETS)}, ([None], [b"a"])),
-        ({0: bytearray(BUCKETS - 1)}, ([0], [b"a"])),
-        ({0: bytes(BUCKETS)}, ([0], [b"a"])),
-        ({}, ([0],)),
-        ({}, (5, [b"a"])),
-    ):
-        with pytest.raises((TypeError, ValueError)):
-            module().mark_stale(stale, [invalid])
-
-
-@compiled
-def test_compiled_log_frames_equal_those_of_python() -> None:
-    rng = random.Random(5)
-    for _ in range(500):
-        rows = rng.choice((1, 1, 2, 7, 8, 9, 50, 200))
-        partitions = [rng.randrange(rng.choice((4, 256, 10_000))) for _ in range(rows)]
-        keys = [rng.randbytes(rng.randint(1, 40)) for _ in range(rows)]
-        forms = [STATE, STATE, DELTA] if rows < 9 else [STATE]
-        states = [
-            rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
-        ]
-        share = rng.choice((0, 0.5, 1))
-        hints = [rng.randbytes(rng.choice((8, 16))) * (rng.random() < share) for _ in range(rows)]
-        columns = Columns(partitions, keys, states, rng.choice((hints, hints, ())))
-        place = rng.randrange(2**32), rng.randrange(2**40), 72, rng.randrange(2**50)
-        assert module().record_frame(*columns, *place, 1 << 20) == python_frame(columns, place)
-    for hints in ([b"12345678"] * 2, [None]):
-        assert module().record_frame([1], [b"key"], [b"state"], hints, 0, 0, 0, 0, 10**6) is None
-    for invalid in (
-        ([70_000], [b"key"], [b"state"]),
-        ([1], [b"key", b"more"], [b"state"]),
-        ([1], [b"key"], [None]),
-        ([1], [b"key"], [bytearray(5)]),
-        ([1], [b"key"], [bytes(10**6)]),
-        ([], [], []),
-    ):
-        assert module().record_frame(*invalid, (), 0, 0, 0, 0, 10**6) is None
-
-
-@compiled
-def test_log_takes_the_fast_paths_columns_that_python_must_encode(tmp_path: Path) -> None:
-    node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
-    node.fast_path.begin(RING, NOW_MS, WALL_MS)
-    mint = mint_of(keys, partitions, bytes(PACKED_BYTES_MAX // 2))
-    assert node.fast_path.take(frame_of(1, mint)[HEADER_BYTES:])
-    disk, owner = RealDisk(tmp_path), StoreId(bytes(16), NODES[0])
-    log = Log(disk, owner, 0, 0, segments=[], on_segment=lambda number: None)
-    assert log.append(node.node.fast_log_record(node.fast_path.end())) == 1
-    assert log.held > PACKED_BYTES_MAX
-
-
-@compiled
 def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
     compiled = module().Node
     with pytest.raises(TypeError, match="tables"):
@@ -641,7 +534,7 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
 
 @compiled
 def test_undone_fast_path_request_leaks_no_memory() -> None:
-    """The request is undone at its second key, whose life has ended."""
+    """The request is undone at its second key, which needs a new writer id."""
     node = Served(with_fast_path=True)
     keys, partitions = of_one_route(2)
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
@@ -678,62 +571,3 @@ def test_fast_path_skips_partitions_whose_map_is_a_dict() -> None:
         node.fast_path.end()
     with pytest.raises(TypeError, match="tables"):
         module().replay(b"", 0, 0, 0, 0, 0, 0, 1, node.maps, {}, {}, None)
-
-
-@compiled
-def test_fast_path_is_unavailable_if_turned_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(ENVIRONMENT, "0")
-    assert module() is None and native.why_unused() == f"{ENVIRONMENT}=0 is set"
-
-
-@compiled
-def test_fast_path_built_from_other_sources_is_not_used(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """After a `git pull`, the library is older than its sources until `make setup` runs."""
-    assert native.found.__wrapped__() == (module(), "")
-    monkeypatch.setattr(native, "checksum_of", lambda folder: module().SOURCES + 1)
-    assert native.found.__wrapped__()[0] is None
-    assert "run `make setup`" in caplog.text
-
-
-def test_reason_for_a_missing_fast_path_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The reason must be available at run time, because pip hides the output of the build."""
-    monkeypatch.setattr(native, "FOLDER", tmp_path)
-    for error, name, text, why in (
-        (ModuleNotFoundError(), "", "", "it was not built during installation"),
-        (ModuleNotFoundError(), "_compiled.txt", "no gcc\n", "no gcc"),
-        (ModuleNotFoundError(), "_compiled.other.so", "", "it was built for another Python"),
-        (ImportError("no GLIBC_2.99"), "", "", "it cannot be loaded: no GLIBC_2.99"),
-    ):
-        if name:
-            (tmp_path / name).write_text(text)
-        monkeypatch.setattr(native, "import_module", Mock(side_effect=error))
-        assert native.found.__wrapped__() == (None, why)
-
-
-@pytest.mark.parametrize("with_fast_path", ["0", pytest.param("1", marks=compiled)])
-def test_cluster_works_with_and_without_fast_path(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_fast_path: str
-) -> None:
-    monkeypatch.setenv(ENVIRONMENT, with_fast_path)
-
-    async def story() -> None:
-        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
-            client = await cluster.connect()
-            await client.put_many({f"key:{i}": b"%d" % i for i in range(300)})
-            await client.put("key:1", b"one", context=(await client.get("key:1")).context)
-            await client.delete("key:2")
-            found = await client.get_many([f"key:{i}" for i in range(300)])
-            assert [found[f"key:{i}"].values for i in range(4)] == [(b"0",), (b"one",), (), (b"3",)]
-            await cluster.kill_all()
-            await cluster.start_all()
-            client = await cluster.connect()
-            assert (await client.get("key:299")).value == b"299"
-            report = await status(client.session, cluster.credentials)
-            used = {report.coordinators[0]["fast_path"], *(one.fast_path for one in report.nodes)}
-            assert used == {module() is not None}
-
-    run(story())

@@ -281,7 +281,7 @@ def written_by(runs: int) -> Iterator[tuple[bytes, bytes]]:
         yield b"%d" % run, simple(writer=run.to_bytes(22, "little") + bytes(8))
 
 
-def test_table_holds_more_writers_than_it_can_number() -> None:
+def test_table_holds_more_writer_ids_than_it_can_intern() -> None:
     """States of further writers are stored uncompressed, and unused numbers are reused."""
     most = 1 << 16
     for _ in range(2):

@@ -13,7 +13,7 @@ from redis.retry import Retry
 
 from dynamo_ray.redis import listener as listeners
 from dynamo_ray.redis.port import NEEDS_CERTIFICATES
-from dynamo_ray.wire import encryption
+from dynamo_ray.wire.tls import encryption
 from tests.redis.harness import free_port, serving
 from tests.support.loopback import HOST, Loopback, run_for_real, until
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture

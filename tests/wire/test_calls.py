@@ -15,7 +15,7 @@ def add(calls: PendingCalls, deadline: float | None = None) -> tuple[int, bool]:
     return calls.last, deadline is not None and calls.limit(calls.last, deadline)
 
 
-def test_only_the_earliest_deadline_asks_for_an_alarm() -> None:
+def test_only_the_earliest_deadline_needs_a_new_timer() -> None:
     calls = PendingCalls(-1)
     assert [add(calls, at)[1] for at in (5.0, 6.0, 4.0, 5.5)] == [True, False, True, False]
     assert calls.next_deadline() == 4.0

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE
 from dynamo_ray.wire.errors import PortInUseError, RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import CHALLENGE, ConnectingHandshake
@@ -20,6 +19,7 @@ from dynamo_ray.wire.handshake import HELLO as HELLO_KIND
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token, peer_credentials
 from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.tls.encryption import NO_TLS, TLS_BYTE
 
 ECHO, SILENT = 7, 8
 OTHER = b"o" * 32

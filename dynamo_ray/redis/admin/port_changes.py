@@ -27,7 +27,7 @@ from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.redis import port_setting
 from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
-from dynamo_ray.wire.encryption import SECRET
+from dynamo_ray.wire.tls.encryption import SECRET
 
 # How long to wait for the coordinators to apply a change. They poll for it every second.
 APPLY_S = 10.0

@@ -18,7 +18,7 @@ from dynamo_ray.sim.virtual.network import Stream
 from dynamo_ray.sim.virtual.threads import Answer, Event, Executor, KilledError, Lock, call_in_loop
 from dynamo_ray.sim.virtual.world import EPOCH_S, Process, World
 from dynamo_ray.storage import disk as disks
-from dynamo_ray.wire import encryption
+from dynamo_ray.wire.tls import encryption
 
 MEMORY_BYTES = 4 << 30
 

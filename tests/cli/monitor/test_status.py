@@ -14,7 +14,7 @@ import trustme
 import dynamo_ray
 from dynamo_ray.profiles.files import load_profile, save_profile
 from dynamo_ray.profiles.restarts import CrashHistory
-from dynamo_ray.wire.encryption import ENVIRONMENT
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.cli.conftest import Command, Ran, known_as, soon
 from tests.support.loopback import Threaded
 

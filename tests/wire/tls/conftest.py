@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.wire import encryption
-from dynamo_ray.wire.certificates import load_certificates
+from dynamo_ray.wire.tls import encryption
+from dynamo_ray.wire.tls.certificates import load_certificates
 from tests.wire.conftest import on_net, on_one_loop, secret  # noqa: F401  # fixtures
 
 HERE = "127.0.0.1"

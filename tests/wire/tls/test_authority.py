@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.wire.encryption import AUTHORITY, known_encryption
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
+from dynamo_ray.wire.tls.encryption import AUTHORITY, known_encryption
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
 from tests.wire.tls.test_connections import CLIENT_S, speaking

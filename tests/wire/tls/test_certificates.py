@@ -13,9 +13,9 @@ import pytest
 import trustme
 
 from dynamo_ray.process import runtime
-from dynamo_ray.wire import certificates
-from dynamo_ray.wire.certificates import RAY, Certificates, CertPaths, LoadedCerts, cert_paths
 from dynamo_ray.wire.errors import CertificateError
+from dynamo_ray.wire.tls import certificates
+from dynamo_ray.wire.tls.certificates import RAY, Certificates, CertPaths, LoadedCerts, cert_paths
 from tests.wire.tls.conftest import DAY, EARLY, ENDED, HERE, NOW, write
 
 

@@ -14,9 +14,9 @@ import pytest
 
 from dynamo_ray.native import module
 from dynamo_ray.native.openssl import NEWEST_PYTHON, has_native_cipher, native_cipher
-from dynamo_ray.wire.certificates import load_certificates
-from dynamo_ray.wire.ciphers import RECORD_BYTES, PythonCipher, new_cipher
-from dynamo_ray.wire.tls_transport import TlsTransport
+from dynamo_ray.wire.tls.certificates import load_certificates
+from dynamo_ray.wire.tls.ciphers import RECORD_BYTES, PythonCipher, new_cipher
+from dynamo_ray.wire.tls.transport import TlsTransport
 from tests.wire.tls.conftest import HERE
 
 needs_native = pytest.mark.skipif(not has_native_cipher(), reason="C code cannot call OpenSSL")

@@ -18,7 +18,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.directory import encryption_in
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import AuthenticationError
-from dynamo_ray.wire.encryption import ENVIRONMENT, HAS_TLS_PSK, SECRET
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT, HAS_TLS_PSK, SECRET
 from tests.support.loopback import Loopback, run_for_real, until
 from tests.wire.tls.conftest import ENDED, NOW
 

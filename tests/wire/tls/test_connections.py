@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
 from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token, peer_credentials
 from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
 from tests.wire.conftest import ECHO, QUICK, SILENT
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import EARLY, ENDED, HERE, write
@@ -189,7 +189,7 @@ def test_unauthenticated_tls_connections_are_bounded(on_net: Any, how: str) -> N
 
 async def open_idle_tls_connection(net: Any, port: int) -> asyncio.StreamReader:
     """Complete a TLS handshake, send nothing more, and return the connection's reader."""
-    from dynamo_ray.wire.encryption import client_context
+    from dynamo_ray.wire.tls.encryption import client_context
 
     received = known_encryption(CLIENT_S)
     assert received is not None
@@ -263,7 +263,7 @@ def test_member_without_a_certificate_is_refused(on_net: Any, folder: Path) -> N
         authority = (folder / "ca.crt").read_bytes()
         with pytest.MonkeyPatch.context() as patch:
             from dynamo_ray.wire import handshake_protocol
-            from dynamo_ray.wire.certificates import trust_context
+            from dynamo_ray.wire.tls.certificates import trust_context
 
             patch.setattr(handshake_protocol, "client_context", lambda *_: trust_context(authority))
             with pytest.raises(RefusedError, match="need a certificate") as caught:
@@ -287,7 +287,7 @@ def test_member_certificate_of_another_authority_is_refused(
         listener = await net.listen(options=speaking(str(here)))
         peer = peer_credentials(KEY)
         from dynamo_ray.wire import handshake_protocol
-        from dynamo_ray.wire.certificates import load_certificates, trust_context
+        from dynamo_ray.wire.tls.certificates import load_certificates, trust_context
 
         with pytest.MonkeyPatch.context() as patch:
             other = load_certificates(str(theirs)).now().connecting
@@ -386,7 +386,7 @@ def test_tls_by_secret_fails_with_a_server_that_uses_certificates(
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(str(folder)))
-        from dynamo_ray.wire.encryption import client_context
+        from dynamo_ray.wire.tls.encryption import client_context
 
         with pytest.raises(ssl.SSLError):
             await asyncio.open_connection(

@@ -14,9 +14,9 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Fetch, PutDone
 from dynamo_ray.native import has_poller
-from dynamo_ray.wire import ciphers
-from dynamo_ray.wire.encryption import ENVIRONMENT
 from dynamo_ray.wire.frames import pack
+from dynamo_ray.wire.tls import ciphers
+from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.client.blocking import test_caller_io as caller_io
 from tests.client.blocking import test_direct as direct
 from tests.client.blocking.test_direct import wait
@@ -65,7 +65,7 @@ class TestInlineServing:
 
         return lambda test: run(scenario(test))
 
-    def test_coordinator_and_nodes_serve_requests_in_leases(self, tmp_path):
+    def test_coordinator_and_nodes_serve_encrypted_requests_in_c(self, tmp_path):
         async def scenario():
             async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
                 client, chunks = await cluster.connect(), inline_serving.inline_server().chunks
@@ -91,7 +91,7 @@ class TestInlineServing:
 
         run(scenario())
 
-    def test_short_write_in_the_middle_of_a_record(self, with_peer, monkeypatch):
+    def test_replies_survive_a_short_write_inside_a_tls_record(self, with_peer, monkeypatch):
         @with_peer
         async def _(peer, there):
             (state,) = (await peer.mint(b"key", os.urandom(15_000))).states
@@ -219,7 +219,9 @@ class TestCallerThreads:
         caller_io.test_most_operations_need_no_event_loop_and_all_are_counted
     )
 
-    def test_results_are_right_while_guests_are_evicted(self, setup, monkeypatch):
+    def test_results_are_right_while_the_loop_takes_sockets_back_from_callers(
+        self, setup, monkeypatch
+    ):
         monkeypatch.setattr(single_requests, "CONTENDED_S", 0.0)
         for number in range(200):
             written = setup.client.put("key", b"%d" % number)
@@ -234,7 +236,7 @@ class TestCallerThreads:
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
-    def test_connection_is_not_lent_to_callers(self, folder):
+    def test_caller_threads_get_no_socket_with_the_python_cipher(self, folder):
         setup = direct.Setup(1000, str(folder))
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
@@ -243,7 +245,9 @@ class TestPythonCipher:
         finally:
             setup.close()
 
-    def test_guests_are_not_admitted(self, tmp_path, encrypted, monkeypatch):
+    def test_caller_threads_do_not_coordinate_with_the_python_cipher(
+        self, tmp_path, encrypted, monkeypatch
+    ):
         monkeypatch.setattr(caller_io, "wait", lambda condition: None)
         with Threaded(tmp_path, nodes=3, coordinators=0) as threaded:
             setup = caller_io.Setup(threaded)

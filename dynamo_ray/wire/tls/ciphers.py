@@ -10,7 +10,7 @@ import ssl
 from typing import Protocol
 
 from dynamo_ray.native.openssl import native_cipher
-from dynamo_ray.wire.certificates import ssl_reason
+from dynamo_ray.wire.tls.certificates import ssl_reason
 
 RECORD_BYTES = 1 << 14  # the most plaintext in one TLS record
 
@@ -25,7 +25,7 @@ class Cipher(Protocol):
         """Return the records for `plain`, or nothing if there is a problem."""
 
     def decrypt(self, records: bytes, /) -> bytes:
-        """Return the plaintext of the records that these bytes complete, up to the end."""
+        """Return the plaintext of the TLS records that these bytes complete."""
 
 
 class PythonCipher:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.wire.encryption import known_encryption, remember
 from dynamo_ray.wire.handshake import EncryptionInfo
 from dynamo_ray.wire.keys import peer_credentials
+from dynamo_ray.wire.tls.encryption import known_encryption, remember
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
 from tests.wire.tls.test_connections import speaking

@@ -13,7 +13,16 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
-from dynamo_ray.wire.certificates import (
+from dynamo_ray.wire.errors import (
+    CertificateError,
+    RefusalCode,
+    RefusedError,
+    UnacceptedError,
+    UnreachableError,
+)
+from dynamo_ray.wire.handshake import PLAINTEXT, EncryptionInfo, TlsState
+from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id, tls_key
+from dynamo_ray.wire.tls.certificates import (
     EXPIRED,
     NOT_YET_VALID,
     OTHER_ADDRESS,
@@ -24,15 +33,6 @@ from dynamo_ray.wire.certificates import (
     ssl_reason,
     trust_context,
 )
-from dynamo_ray.wire.errors import (
-    CertificateError,
-    RefusalCode,
-    RefusedError,
-    UnacceptedError,
-    UnreachableError,
-)
-from dynamo_ray.wire.handshake import PLAINTEXT, EncryptionInfo, TlsState
-from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id, tls_key
 
 SECRET = "secret"
 # The environment variable that sets a member's encryption method, like `Options.encrypt`.

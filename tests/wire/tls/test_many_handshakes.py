@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from dynamo_ray.wire import handshake_protocol, peers
-from dynamo_ray.wire.encryption import client_context, remember
 from dynamo_ray.wire.errors import BusyError, UnreachableError
 from dynamo_ray.wire.handshake import EncryptionInfo
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.tls.encryption import client_context, remember
 from tests.wire.conftest import QUICK, SECRET
 from tests.wire.tls.conftest import HERE
 from tests.wire.tls.test_connections import speaking
@@ -109,7 +109,7 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
         assert not listener.strangers and listener.counts["refused"] == 1
 
 
-def test_connect_with_patience_waits_longer_and_raises_busy_error(on_net: Any) -> None:
+def test_connect_with_extra_time_waits_longer_and_raises_busy_error(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -13,7 +13,7 @@ import ssl
 from contextlib import suppress
 from typing import Any, cast
 
-from dynamo_ray.wire.ciphers import Cipher, new_cipher
+from dynamo_ray.wire.tls.ciphers import Cipher, new_cipher
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):

@@ -1,0 +1,1 @@
+"""TLS for connections: certificates, contexts, ciphers and the transport."""
