@@ -38,6 +38,8 @@ OFFLINE_RAY = f"""
 import os, sys
 if sys.orig_argv[1:3] == [{str(Path(sys.executable).with_name("ray"))!r}, "start"]:
     os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[2:]])
+if " ".join(sys.orig_argv[2:4]).endswith("actors/offline_ray.py start"):  # its path in 0.7.0.dev0
+    os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[3:]])
 
 def refuse_ray_start(event, arguments):
     if event == "import" and arguments[0].startswith("ray.scripts"):
