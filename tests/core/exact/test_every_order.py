@@ -170,7 +170,7 @@ class Node:
         """Yield the names of the local events that can happen next: an fsync or a tick."""
         if self.log:
             yield "sync"
-        if self.owner.acceptor.without_votes - self.owner._recovery._recovery.keys():
+        if self.owner.acceptor.without_votes - self.owner._recovery._recoveries.keys():
             yield "tick"
 
     @property
@@ -217,7 +217,7 @@ class Node:
 
     def waits_for(self, node: bytes, request: Any) -> bool:
         if isinstance(request, RecoverRegisters):
-            replacement = self.owner._recovery._recovery.get(0)
+            replacement = self.owner._recovery._recoveries.get(0)
             return replacement is not None and replacement.open_requests.get(node) is request
         if id(request) in self.owner._remover._batches:
             return True
