@@ -120,7 +120,8 @@ _MOVES = {
     ("sim", "sim.virtual"): "disk world",
     ("sim", "sim.workloads"): "clients exact following prefixes waits",
     ("storage", "storage"): "filling:loader mend:repair places:locations rehearsal:dry_run"
-    " sealed:checksummed singles:recovery",
+    " sealed:checksummed singles:recovery earlier:markers ended:markers unsynced:markers"
+    " voted:markers",
     ("virtual", "sim"): "cluster run",
     ("virtual", "sim.virtual"): "disks:computers surroundings:patching",
     ("watch", "monitor"): "odd:summary outliers:summary reading:samples service:site"

@@ -40,13 +40,13 @@ from dynamo_ray.storage.examine import (
     unknown_files,
 )
 from dynamo_ray.storage.frames import StoreId
+from dynamo_ray.storage.markers import FOLDER as EXACT
+from dynamo_ray.storage.markers import has_voted
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 from dynamo_ray.storage.views import read_view
-from dynamo_ray.storage.voted import FOLDER as EXACT
-from dynamo_ray.storage.voted import has_voted
 
 
 @dataclass(frozen=True, slots=True)

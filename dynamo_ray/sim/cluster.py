@@ -52,7 +52,7 @@ class SimCluster:
     def __init__(self, world: World, plan: Plan) -> None:
         self.world, self.plan = world, plan
         self.computers: dict[str, Computer] = {}
-        self.network = WatchedNetwork(world, plan.weather, self)
+        self.network = WatchedNetwork(world, plan.link_quality, self)
         self.settings = plan.settings()
         self.durability = Durability[plan.durability]
         keep_us = int(self.settings.times.remember_s * SECOND)
@@ -174,7 +174,7 @@ class SimCluster:
         return int(self.world.now * SECOND)
 
     def undo_faults(self) -> None:
-        self.network.weather = DEFAULT_LINKS
+        self.network.link_quality = DEFAULT_LINKS
         self.network.heal_all()
         for host in self.members.values():
             if host.ended:

@@ -60,8 +60,8 @@ class Watcher(Protocol):
 
 
 class WatchedNetwork(Network):
-    def __init__(self, world: World, weather: LinkQuality, watcher: Watcher) -> None:
-        super().__init__(world, weather)
+    def __init__(self, world: World, link_quality: LinkQuality, watcher: Watcher) -> None:
+        super().__init__(world, link_quality)
         self.watcher = watcher
 
     def new_stream(self, process: Process, here: Address, there: Address) -> Stream:

@@ -61,7 +61,7 @@ class Plan:
     delete_share: float = 0.15
     many_share: float = 0.1
     ttl_share: float = 0.0
-    weather: LinkQuality = DEFAULT_LINKS
+    link_quality: LinkQuality = DEFAULT_LINKS
     skew_ms: int = 0
     append_us: int = 100
     sync_us: int = 2000
@@ -243,7 +243,7 @@ def _random_base_plan(rng: Random) -> Plan:
         delete_share=rng.choice((0.0, 0.15, 0.4)),
         many_share=rng.choice((0.0, 0.2)),
         ttl_share=rng.choice((0.0, 0.0, 0.2)),
-        weather=draw_weather(rng),
+        link_quality=draw_link_quality(rng),
         skew_ms=rng.choice((0, 50, 5_000, 3_600_000)),
         append_us=rng.choice((50, 500, 20_000)),
         sync_us=rng.choice((500, 5_000, 60_000)),
@@ -293,7 +293,7 @@ def with_tombstone_removal(plan: Plan, rng: Random) -> Plan:
     )
 
 
-def draw_weather(rng: Random) -> LinkQuality:
+def draw_link_quality(rng: Random) -> LinkQuality:
     return LinkQuality(
         delay_us=rng.choice((100, 500, 3_000)),
         tail_us=rng.choice((50, 500, 5_000)),

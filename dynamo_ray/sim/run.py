@@ -1,7 +1,7 @@
 """Runs one simulation: a fault phase, a recovery phase, and then the checkers.
 
 In the fault phase, clients run their workloads while faults are injected. In the recovery
-phase ("calm"), all faults are undone, the cluster settles, and every key is read with R = N.
+phase, all faults are undone, the cluster settles, and every key is read with R = N.
 
 The same seed always produces exactly the same run.
 """
@@ -27,8 +27,8 @@ from dynamo_ray.sim.faults.schedule import (
     draw_exact_points,
     draw_outages,
     draw_redis_faults,
+    draw_schedule,
     draw_slow_mints,
-    draw_tape,
     draw_upgrade,
 )
 from dynamo_ray.sim.ladder import draw_ladder
@@ -97,19 +97,19 @@ class Run:
         self,
         seed: int,
         plan: Plan | None = None,
-        tape: Sequence[Fault] | None = None,
+        schedule: Sequence[Fault] | None = None,
         trace: bool = False,
     ) -> None:
         self.seed, self.world = seed, World(seed)
         self.plan = plan = draw_plan(self.world) if plan is None else plan
-        if tape is None:
-            tape = draw_tape(plan, self.world.stream("crash"))
-            tape += draw_exact_points(plan, self.world.stream("exact tape"))
-            tape += draw_outages(plan, self.world.stream("outage tape"))
-            tape += draw_upgrade(plan, self.world.stream("upgrade tape"))
-            tape += draw_redis_faults(plan, self.world.stream("redis tape"))
-            tape += draw_slow_mints(plan, self.world.stream("shared tape"))
-        self.tape = tuple(tape)
+        if schedule is None:
+            schedule = draw_schedule(plan, self.world.stream("crash"))
+            schedule += draw_exact_points(plan, self.world.stream("exact tape"))
+            schedule += draw_outages(plan, self.world.stream("outage tape"))
+            schedule += draw_upgrade(plan, self.world.stream("upgrade tape"))
+            schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
+            schedule += draw_slow_mints(plan, self.world.stream("shared tape"))
+        self.schedule = tuple(schedule)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)
         self.history: History = self.cluster.history
@@ -140,7 +140,7 @@ class Run:
 
     def begin(self) -> None:
         self.cluster.start()
-        self.nemesis = Nemesis(self.cluster, self.tape)
+        self.nemesis = Nemesis(self.cluster, self.schedule)
 
     def work(self) -> None:
         for i in range(self.plan.clients):
@@ -162,7 +162,7 @@ class Run:
             if error is not None:
                 self._violation("error", f"{client.name}: {''.join(format_exception(error))}")
 
-    def calm(self) -> None:
+    def heal(self) -> None:
         """Run the recovery phase: undo all faults, let the cluster settle, and read every key."""
         run, cluster, plan = self.world.run, self.cluster, self.plan
         self.nemesis.end()
@@ -284,13 +284,13 @@ class Run:
 def run_seed(
     seed: int,
     plan: Plan | None = None,
-    tape: Sequence[Fault] | None = None,
+    schedule: Sequence[Fault] | None = None,
     ladder: bool = True,
     **changes: Any,
 ) -> Result:
     """Run the simulation for one seed, and return the result.
 
-    `plan` (the run's parameters) and `tape` (its fault schedule) are derived from the seed unless
+    `plan` (the run's parameters) and `schedule` (its faults) are derived from the seed unless
     given. `changes` overrides fields of the plan. If `ladder` is True, a failed run is repeated to
     draw a sequence diagram of its messages.
     """
@@ -298,10 +298,10 @@ def run_seed(
         changes["faults"] = frozenset(changes["faults"])
     if changes:
         plan = replace(plan or draw_plan(World(seed)), **changes)
-    result = _run(seed, plan, tape, False)
+    result = _run(seed, plan, schedule, False)
     if result.ok or not ladder:
         return result
-    return _run(seed, plan, tape, True)
+    return _run(seed, plan, schedule, True)
 
 
 def run_shared_seed(seed: int, **changes: Any) -> Result:
@@ -314,9 +314,9 @@ def run_first_seen_seed(seed: int, **changes: Any) -> Result:
     return run_seed(seed, PLANS["first_seen"](World(seed)), **changes)
 
 
-def _run(seed: int, plan: Plan | None, tape: Sequence[Fault] | None, trace: bool) -> Result:
-    with Run(seed, plan, tape, trace) as run:
+def _run(seed: int, plan: Plan | None, schedule: Sequence[Fault] | None, trace: bool) -> Result:
+    with Run(seed, plan, schedule, trace) as run:
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         return run.result(ladder=trace)

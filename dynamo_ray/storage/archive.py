@@ -28,7 +28,7 @@ from dynamo_ray.core.versions.version import (
     decode_strict,
     is_simple,
 )
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Columns, Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
@@ -40,9 +40,9 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.snapshot import (
     FileChecksum,
     file_name,
-    format_seals,
-    parse_seals,
-    read_sealed_arrow,
+    format_checksums,
+    parse_checksums,
+    read_verified_arrow,
     write_arrow,
 )
 
@@ -98,12 +98,12 @@ class Backup:
 
     @property
     def bytes(self) -> int:
-        seals = [*self.files.values(), *self.exact_files.values()]
-        return sum(seal.size for seal in seals)
+        entries = [*self.files.values(), *self.exact_files.values()]
+        return sum(entry.size for entry in entries)
 
     @property
     def exact_keys(self) -> int:
-        return sum(seal.records for seal in self.exact_files.values())
+        return sum(entry.records for entry in self.exact_files.values())
 
     def path(self, partition: int) -> str:
         return f"{self.name}/{file_name(partition)}"
@@ -128,9 +128,9 @@ class BackupWriter:
     def write(self, partition: int, records: Iterable[Record]) -> None:
         counting = _CountingIterator(records)
         path = f"{self.name}/{file_name(partition)}"
-        seal = write_arrow(self._folder, path, counting)
-        if seal is not None:
-            self._files[partition] = seal
+        entry = write_arrow(self._folder, path, counting)
+        if entry is not None:
+            self._files[partition] = entry
             self._counts[partition] = counting.counts
 
     def write_exact(self, partition: int, rows: Iterable[ExactRow]) -> None:
@@ -139,9 +139,9 @@ class BackupWriter:
             Record(partition, key, EXACT_HEAD.pack(version, left_ms) + value, b"")
             for key, value, version, left_ms in rows
         )
-        seal = write_arrow(self._folder, path, records)
-        if seal is not None:
-            self._exact_files[partition] = seal
+        entry = write_arrow(self._folder, path, records)
+        if entry is not None:
+            self._exact_files[partition] = entry
 
     def finish(
         self, origin: Origin, exact_lost: Sequence[int] = (), exact_skipped: bool = False
@@ -155,15 +155,15 @@ class BackupWriter:
             "kind": KIND,
             "origin": asdict(origin),
             "counts": asdict(counts),
-            "files": format_seals(self._files),
+            "files": format_checksums(self._files),
         }
         if self._exact_files:
-            content["exact_files"] = format_seals(self._exact_files)
+            content["exact_files"] = format_checksums(self._exact_files)
         if exact_lost:
             content["exact_lost"] = list(exact_lost)
         if exact_skipped:
             content["exact_skipped"] = True
-        write_sealed(self._folder, f"{self.name}/{MANIFEST}", content)
+        write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
         return Backup(self.name, origin, counts, files, exact_files, [*exact_lost], exact_skipped)
 
@@ -189,7 +189,7 @@ def read_backup(folder: Folder, name: str) -> Backup:
     """
     where, path = f"{folder.name}/{name}", f"{name}/{MANIFEST}"
     with _backup_advice(where):
-        content = read_sealed(folder, path)
+        content = read_checksummed(folder, path)
     if content.get("kind") != KIND:
         raise ForeignDirectoryError(
             f"{where} is not a dynamo_ray backup: the field 'kind' in its {MANIFEST} is not"
@@ -209,8 +209,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
                 " invalid; use another backup"
             )
         with _backup_advice(where):
-            files = parse_seals(content["files"], origin.partitions, path)
-            exact_files = parse_seals(content.get("exact_files", {}), origin.partitions, path)
+            files = parse_checksums(content["files"], origin.partitions, path)
+            exact_files = parse_checksums(content.get("exact_files", {}), origin.partitions, path)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         skipped = bool(content.get("exact_skipped"))
         return Backup(name, origin, counts, files, exact_files, lost, skipped)
@@ -262,8 +262,10 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
     return rows
 
 
-def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileChecksum) -> Columns:
-    columns = read_sealed_arrow(folder, path, partition, seal)
+def _read(
+    folder: Folder, path: str, backup: Backup, partition: int, entry: FileChecksum
+) -> Columns:
+    columns = read_verified_arrow(folder, path, partition, entry)
     if any(columns.hints) or None in columns.states:
         raise DamagedFileError(
             f"the backup file {path} is damaged: one of its records has no data, or has a hint,"

@@ -1,4 +1,4 @@
-"""Reads and atomically writes small checksummed ("sealed") files, such as IDENTITY and MANIFEST.
+"""Reads and atomically writes small checksummed files, such as IDENTITY and MANIFEST.
 
 A file is written under a temporary name, synced and renamed, so a reader sees either the old or the
 new content. In an object store it is written directly, because writes there are already atomic and
@@ -20,17 +20,17 @@ BYTES_MAX = 16 << 20
 DIGEST_BYTES = 16
 
 
-def seal(content: dict[str, Any]) -> bytes:
+def encode_checksummed(content: dict[str, Any]) -> bytes:
     digest = blake2b(_text(content).encode(), digest_size=16).hexdigest()
     return _text({**content, "checksum": digest}).encode()
 
 
-def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
+def decode_checksummed(stored: bytes, name: str = "the file") -> dict[str, Any]:
     """Decode the checksummed JSON of the file `name`. Raises DamagedFileError if it is corrupt."""
     try:
-        content = json.loads(sealed)
+        content = json.loads(stored)
         content.pop("checksum")
-        is_intact = seal(content) == sealed
+        is_intact = encode_checksummed(content) == stored
     except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
         raise DamagedFileError(
             f"{name} is corrupt: it is not a JSON object with a checksum field ({error}); check the"
@@ -44,17 +44,17 @@ def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
     return dict(content)
 
 
-def seal_bytes(content: bytes) -> bytes:
+def add_checksum(content: bytes) -> bytes:
     return blake2b(content, digest_size=DIGEST_BYTES).digest() + content
 
 
-def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
+def strip_checksum(stored: bytes, name: str = "the file") -> bytes:
     """Verify the checksum at the start of a file's bytes, and return the content that follows it.
 
     Raises DamagedFileError if the checksum does not match. `name` is the file's name for the error.
     """
-    content = sealed[DIGEST_BYTES:]
-    if seal_bytes(content) != sealed:
+    content = stored[DIGEST_BYTES:]
+    if add_checksum(content) != stored:
         raise DamagedFileError(
             f"{name} is corrupt: the checksum in its first {DIGEST_BYTES} bytes does not match the"
             " rest of the file; check the disk for faults"
@@ -62,9 +62,9 @@ def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
     return content
 
 
-def write_sealed(disk: Folder, path: str, content: dict[str, Any]) -> None:
+def write_checksummed(disk: Folder, path: str, content: dict[str, Any]) -> None:
     """Write `content` to a JSON file with a checksum, atomically and durably."""
-    replace_file(disk, path, seal(content))
+    replace_file(disk, path, encode_checksummed(content))
 
 
 def replace_file(disk: Folder, path: str, content: bytes) -> None:
@@ -83,14 +83,14 @@ def replace_file(disk: Folder, path: str, content: bytes) -> None:
     disk.sync_dir(path.rpartition("/")[0])
 
 
-def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
+def read_checksummed(disk: Folder, path: str) -> dict[str, Any]:
     """Read a checksummed JSON file. Raises DamagedFileError if it is corrupt."""
     if (size := disk.size(path)) > BYTES_MAX:
         raise DamagedFileError(
             f"{disk.name}/{path} is corrupt: it is too long for a metadata file ({size:,} bytes,"
             f" but the limit is {BYTES_MAX:,}); check whether another program overwrote it"
         )
-    return unseal(disk.read(path), path)
+    return decode_checksummed(disk.read(path), path)
 
 
 def _text(content: dict[str, Any]) -> str:

@@ -13,29 +13,26 @@ from dynamo_ray.core.versions.deltas import state_in
 from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expired
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
-from dynamo_ray.storage.checksummed import unseal_bytes
+from dynamo_ray.storage.checksummed import strip_checksum
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.dry_run import DryRunDisk, FileChange
-from dynamo_ray.storage.earlier import EARLIER
-from dynamo_ray.storage.ended import ENDED
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import Frame, scan
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.log import NAME as SEGMENT_NAME
 from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.markers import EARLIER, ENDED, REACHED, UNSYNCED, VOTED
+from dynamo_ray.storage.markers import FOLDER as EXACT
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX
 from dynamo_ray.storage.snapshot import DIRECTORY
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.unsynced import REACHED, UNSYNCED
 from dynamo_ray.storage.views import BYTES_MAX as VIEW_BYTES_MAX
 from dynamo_ray.storage.views import PATH as VIEW
-from dynamo_ray.storage.voted import FOLDER as EXACT
-from dynamo_ray.storage.voted import VOTED
 
 KEY_BYTES_MAX = 65_535
 KNOWN_NAMES = frozenset(
@@ -190,7 +187,7 @@ def missing_directory(name: str) -> Damage:
 
 def view_damages(disk: Disk) -> Iterator[Damage]:
     try:
-        unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX), VIEW)
+        strip_checksum(disk.read(VIEW, 0, VIEW_BYTES_MAX), VIEW)
     except MissingFileError:
         return
     except StorageError as error:

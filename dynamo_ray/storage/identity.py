@@ -19,7 +19,7 @@ from typing import Any
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import NODE_ID_BYTES
 from dynamo_ray.core.settings import Durability
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -69,7 +69,7 @@ def next_incarnation(last: bytes, now_ms: int, random8: bytes) -> bytes:
 
 def save(disk: Disk, identity: Identity) -> None:
     """Write the identity durably to the data directory's IDENTITY file."""
-    write_sealed(disk, PATH, _to_json(identity))
+    write_checksummed(disk, PATH, _to_json(identity))
 
 
 def load(disk: Disk) -> Identity | None:
@@ -78,7 +78,7 @@ def load(disk: Disk) -> Identity | None:
     Raises DirectoryRefusedError if the file is corrupt or needs a newer release.
     """
     try:
-        content = read_sealed(disk, PATH)
+        content = read_checksummed(disk, PATH)
         stored = content["format"]
         if isinstance(stored, int) and stored > FORMAT:
             raise NewerFormatError(

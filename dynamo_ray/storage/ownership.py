@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dynamo_ray.storage import identity as identities
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -27,10 +27,9 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import FRAME_BYTES, LOG_FORMAT, SEGMENT_BYTES, newer_format
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
+from dynamo_ray.storage.markers import REACHED, mark_voted
 from dynamo_ray.storage.snapshot import FORMAT as SNAPSHOT_FORMAT
 from dynamo_ray.storage.snapshot import MANIFEST, directory, list_snapshots
-from dynamo_ray.storage.unsynced import REACHED
-from dynamo_ray.storage.voted import mark_voted
 
 LOCK = "LOCK"
 
@@ -110,7 +109,7 @@ def init_directory(disk: Disk, options: OpenOptions) -> Identity:
         created_ms=options.now_ms,
         doubted=frozenset() if options.first_start else frozenset(range(options.partitions)),
     )
-    write_sealed(disk, REACHED, LogEnd(0)._asdict())
+    write_checksummed(disk, REACHED, LogEnd(0)._asdict())
     if not options.first_start:
         mark_voted(disk)  # first, because once IDENTITY exists the disk no longer looks lost
     identities.save(disk, identity)
@@ -141,7 +140,7 @@ def check(disk: Disk, options: OpenOptions, identity: Identity) -> None:
     for number in list_snapshots(disk):
         with suppress(MissingFileError, ReadFailedError, UnsafePathError, DamagedFileError):
             path = f"{directory(number)}/{MANIFEST}"
-            _refuse_newer(disk, path, read_sealed(disk, path).get("format"), SNAPSHOT_FORMAT)
+            _refuse_newer(disk, path, read_checksummed(disk, path).get("format"), SNAPSHOT_FORMAT)
 
 
 def _refuse_newer(disk: Disk, path: str, stored: object, known: int) -> None:

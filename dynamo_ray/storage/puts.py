@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dynamo_ray.storage.checksummed import replace_file, seal_bytes, unseal_bytes
+from dynamo_ray.storage.checksummed import add_checksum, replace_file, strip_checksum
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError
 
@@ -23,12 +23,12 @@ BYTES_MAX = 256 * 1024 * 1024
 def save_puts(disk: Disk, puts: Mapping[bytes, bytes]) -> None:
     """Durably save recent put ids and their dots, to recognise retries after a restart."""
     rows = b"".join([put_id + dot for put_id, dot in puts.items()])
-    replace_file(disk, PATH, seal_bytes(rows))
+    replace_file(disk, PATH, add_checksum(rows))
 
 
 def load_puts(disk: Disk) -> dict[bytes, bytes]:
     try:
-        rows = unseal_bytes(disk.read(PATH, 0, BYTES_MAX))
+        rows = strip_checksum(disk.read(PATH, 0, BYTES_MAX))
     except StorageError:
         return {}
     starts = range(0, len(rows) - ROW_BYTES + 1, ROW_BYTES)

@@ -26,6 +26,7 @@ from dynamo_ray.storage.frames import (
 )
 from dynamo_ray.storage.loader import OnReplaced, StateLoader
 from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
+from dynamo_ray.storage.markers import REACHED
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
@@ -36,9 +37,8 @@ from dynamo_ray.storage.snapshot import (
     parse_columns,
     parse_map,
     read_manifest,
-    read_sealed_file,
+    read_verified_file,
 )
-from dynamo_ray.storage.unsynced import REACHED
 
 # No valid segment is this long. The limit keeps a corrupt, oversized file from exhausting memory.
 READ_BYTES_MAX = 1 << 30
@@ -131,31 +131,31 @@ class Replay:
             self.covered = self.found.position = generation.position
             self.segment = generation.segment
             self.found.generation = generation
-            self._total_bytes += sum(seal.size for seal in generation.files.values())
+            self._total_bytes += sum(entry.size for entry in generation.files.values())
             for partition in generation.files:
                 self._load_partition(generation, partition)
             return
 
     def _load_partition(self, generation: SnapshotInfo, partition: int) -> None:
-        path, seal = file_path(generation.number, partition), generation.files[partition]
+        path, entry = file_path(generation.number, partition), generation.files[partition]
         try:
-            content = read_sealed_file(self._disk, path, seal)
+            content = read_verified_file(self._disk, path, entry)
             whole = (
-                parse_map(content, partition, seal.records, path)
+                parse_map(content, partition, entry.records, path)
                 if self._validator is None
                 else None
             )
             if whole is not None and self._loader.load_map(partition, whole):
                 self.found.records += len(whole)
                 return
-            columns = parse_columns(content, path, partition, seal)
+            columns = parse_columns(content, path, partition, entry)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
             self._damage(path, (0, 0), text, PARTITIONS, [partition])
             quarantine.move(self._disk, path)
             return
         finally:
-            self._report_progress(seal.size)
+            self._report_progress(entry.size)
         valid = self._validated(columns, path, (0, 0))
         if valid is not columns:
             with suppress(StorageError):

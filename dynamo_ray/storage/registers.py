@@ -21,9 +21,9 @@ from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.damage import NODE, Damage, InvalidRecord, Validator
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import DamagedIdentityError
+from dynamo_ray.storage.markers import FOLDER, has_voted
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.store import SYNCED
-from dynamo_ray.storage.voted import FOLDER, has_voted
 
 LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's votes are lost", NODE)
 

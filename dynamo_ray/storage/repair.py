@@ -28,11 +28,11 @@ from dynamo_ray.storage.frames import (
     segment_header,
 )
 from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.markers import REACHED
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import READ_BYTES_MAX
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.unsynced import REACHED
 from dynamo_ray.storage.views import PATH as VIEW
 
 

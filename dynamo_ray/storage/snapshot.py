@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from dynamo_ray.native import module, new_map
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import BINARY, SCHEMA, Columns, Record, checked_hints, columns_of
 from dynamo_ray.storage.disk import Disk, Folder
 from dynamo_ray.storage.errors import (
@@ -113,12 +113,12 @@ class SnapshotWriter:
     def write_columns(self, partition: int, slices: Iterable[Columns]) -> None:
         assert 0 <= partition < self._partitions and partition not in self._files
         with _snapshot_errors(self._disk, self.number):
-            seal = write_slices(self._disk, file_path(self.number, partition), slices)
-        if seal is not None:
-            self._files[partition] = seal
+            entry = write_slices(self._disk, file_path(self.number, partition), slices)
+        if entry is not None:
+            self._files[partition] = entry
 
     @property
-    def seals(self) -> list[FileChecksum]:
+    def checksums(self) -> list[FileChecksum]:
         return list(self._files.values())
 
     def finish(self) -> None:
@@ -131,7 +131,7 @@ class SnapshotWriter:
             )
         with _snapshot_errors(self._disk, self.number):
             self._disk.sync_dir(directory(self.number))
-            write_sealed(self._disk, f"{directory(self.number)}/{MANIFEST}", self._manifest())
+            write_checksummed(self._disk, f"{directory(self.number)}/{MANIFEST}", self._manifest())
         self.is_finished = True
         remove_others(self._disk, self.number)
 
@@ -148,7 +148,7 @@ class SnapshotWriter:
             "position": self.position,
             "segment": self._segment,
             "partitions": self._partitions,
-            "files": format_seals(self._files),
+            "files": format_checksums(self._files),
         }
 
 
@@ -172,7 +172,7 @@ def read_manifest(disk: Disk, owner: StoreId, partitions: int, number: int) -> S
     Raises StorageError if the manifest is missing or corrupt, or was written by another node.
     """
     path = f"{directory(number)}/{MANIFEST}"
-    content = read_sealed(disk, path)
+    content = read_checksummed(disk, path)
     try:
         stored = content["format"], content["cluster_id"], content["node_id"], content["partitions"]
         if stored != (ours := (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions)):
@@ -181,7 +181,7 @@ def read_manifest(disk: Disk, owner: StoreId, partitions: int, number: int) -> S
                 f" id, node id and partition count are {stored}, but this node's are {ours};"
                 " check whether it was copied from another node"
             )
-        files = parse_seals(content["files"], partitions, path)
+        files = parse_checksums(content["files"], partitions, path)
         if (named := content["generation"]) != number:
             raise DamagedFileError(
                 f"the manifest {path} is misplaced or corrupt: it describes snapshot {named!r},"
@@ -200,18 +200,18 @@ def file_name(partition: int) -> str:
     return f"p{partition:05d}.arrow"
 
 
-def format_seals(files: dict[int, FileChecksum]) -> dict[str, list[Any]]:
-    return {file_name(partition): list(seal) for partition, seal in sorted(files.items())}
+def format_checksums(files: dict[int, FileChecksum]) -> dict[str, list[Any]]:
+    return {file_name(partition): list(entry) for partition, entry in sorted(files.items())}
 
 
-def parse_seals(
+def parse_checksums(
     listing: dict[str, Any], partitions: int, path: str = "the manifest"
 ) -> dict[int, FileChecksum]:
     """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
 
     Raises DamagedFileError if the list is invalid. `path` names the manifest in that error.
     """
-    files = {_partition(name, path): _seal(path, *seal) for name, seal in listing.items()}
+    files = {_partition(name, path): _parse_entry(path, *entry) for name, entry in listing.items()}
     if wrong := [partition for partition in files if partition >= partitions]:
         raise DamagedFileError(
             f"the manifest {path} is corrupt: it lists a file for partition {wrong[0]}, but the"
@@ -236,16 +236,16 @@ def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileChec
     content = _ArrowFile(chain([first], source))
     disk.write(path, content.parts())
     disk.sync(path)
-    return content.seal()
+    return content.manifest_entry()
 
 
-def read_sealed_arrow(disk: Folder, path: str, partition: int, seal: FileChecksum) -> Columns:
-    return parse_columns(read_sealed_file(disk, path, seal), path, partition, seal)
+def read_verified_arrow(disk: Folder, path: str, partition: int, entry: FileChecksum) -> Columns:
+    return parse_columns(read_verified_file(disk, path, entry), path, partition, entry)
 
 
-def read_sealed_file(disk: Folder, path: str, seal: FileChecksum) -> bytes:
+def read_verified_file(disk: Folder, path: str, entry: FileChecksum) -> bytes:
     """Read a file. Raises StorageError unless its length and checksum match its manifest entry."""
-    size, checksum, _ = seal
+    size, checksum, _ = entry
     if (found := disk.size(path)) != size:
         raise DamagedFileError(
             f"the length of {path} is {found} bytes, but its manifest says {size} bytes,"
@@ -260,15 +260,15 @@ def read_sealed_file(disk: Folder, path: str, seal: FileChecksum) -> bytes:
     return content
 
 
-def parse_columns(content: bytes, path: str, partition: int, seal: FileChecksum) -> Columns:
+def parse_columns(content: bytes, path: str, partition: int, entry: FileChecksum) -> Columns:
     """Decode the records in the content of a partition's Arrow file.
 
-    Raises StorageError if the content is invalid, or does not match the manifest entry `seal`.
+    Raises StorageError if the content is invalid, or does not match the manifest entry `entry`.
     """
     columns = read_arrow(content, path)
-    if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
+    if not 0 < entry.records == len(columns.keys) == columns.partitions.count(partition):
         raise DamagedFileError(
-            f"{path} is corrupt: it should hold exactly {seal.records} records of partition"
+            f"{path} is corrupt: it should hold exactly {entry.records} records of partition"
             f" {partition} and no others; check whether another program wrote the file"
         )
     return columns
@@ -377,7 +377,7 @@ class _ArrowFile:
                 yield self._drain()
         yield self._drain()
 
-    def seal(self) -> FileChecksum:
+    def manifest_entry(self) -> FileChecksum:
         return FileChecksum(self.size, self._hash.hexdigest(), self.records)
 
     def _drain(self) -> bytes:
@@ -460,7 +460,7 @@ def _partition(name: str, path: str) -> int:
     return int(match[1])
 
 
-def _seal(path: str, size: Any, checksum: Any, records: Any) -> FileChecksum:
+def _parse_entry(path: str, size: Any, checksum: Any, records: Any) -> FileChecksum:
     if type(checksum) is not str:
         raise DamagedFileError(
             f"the manifest {path} is corrupt: a file's checksum must be a string, but is"

@@ -21,12 +21,10 @@ from typing import Any
 
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.storage import identity as identities
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Record, Records, columns_of
 from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.earlier import clear_legacy, is_legacy, is_legacy_joiner
-from dynamo_ray.storage.ended import has_ended
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     StorageError,
@@ -37,11 +35,19 @@ from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
 from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd
+from dynamo_ray.storage.markers import (
+    REACHED,
+    UNSYNCED,
+    clear_legacy,
+    has_ended,
+    is_legacy,
+    is_legacy_joiner,
+    mark_unsynced,
+)
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
 from dynamo_ray.storage.snapshot import SnapshotWriter, list_snapshots, remove_others
-from dynamo_ray.storage.unsynced import REACHED, UNSYNCED, mark_unsynced
 
 WRITTEN, SYNCED = Durability.written.name, Durability.synced.name
 
@@ -318,7 +324,7 @@ class Store:
 
     @property
     def is_held_back(self) -> bool:
-        """Whether the directory must remain readable by releases before 0.3 (see earlier.py)."""
+        """Whether the directory must remain readable by releases before 0.3 (see markers.py)."""
         return not self.identity.level and is_legacy(self._disk)
 
     def begin_level(self, level: int) -> None:
@@ -392,11 +398,11 @@ class Store:
 
     def _save_log_end(self, log_end: LogEnd) -> None:
         # This is a separate file, because another thread may be writing IDENTITY.
-        write_sealed(self._disk, REACHED, log_end._asdict())
+        write_checksummed(self._disk, REACHED, log_end._asdict())
 
     def _log_end(self) -> LogEnd | None:
         try:
-            stored = read_sealed(self._disk, REACHED)
+            stored = read_checksummed(self._disk, REACHED)
             log_end = LogEnd(stored["segment"], stored.get("position", 0))
         except (StorageError, KeyError):
             return None

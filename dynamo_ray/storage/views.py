@@ -12,7 +12,7 @@ from pathlib import Path
 import msgpack
 
 from dynamo_ray.core.membership.membership import View, view_from
-from dynamo_ray.storage.checksummed import replace_file, seal_bytes, unseal_bytes
+from dynamo_ray.storage.checksummed import add_checksum, replace_file, strip_checksum
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import StorageError
 
@@ -22,12 +22,12 @@ BYTES_MAX = 64 * 1024 * 1024
 
 def save_view(disk: Disk, view: View) -> None:
     """Save the node's view of the cluster durably in its data directory."""
-    replace_file(disk, PATH, seal_bytes(msgpack.packb(view.to_rows())))
+    replace_file(disk, PATH, add_checksum(msgpack.packb(view.to_rows())))
 
 
 def load_view(disk: Disk) -> View | None:
     try:
-        return view_from(msgpack.unpackb(unseal_bytes(disk.read(PATH, 0, BYTES_MAX)), raw=False))
+        return view_from(msgpack.unpackb(strip_checksum(disk.read(PATH, 0, BYTES_MAX)), raw=False))
     except (StorageError, ValueError, TypeError):
         return None
 

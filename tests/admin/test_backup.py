@@ -27,7 +27,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
-from dynamo_ray.storage.checksummed import seal, unseal
+from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
 from tests.support.loopback import Loopback, run
 
 SMALL = Settings(partitions=8)
@@ -48,10 +48,10 @@ async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> Res
     return await restore(inside, *opened(str(where)), ignore, dry_run)
 
 
-def reseal(where: Path, **changes: Any) -> None:
+def rewrite_manifest(where: Path, **changes: Any) -> None:
     file = where / "MANIFEST"
-    content = unseal(file.read_bytes())
-    file.write_bytes(seal({**content, **changes}))
+    content = decode_checksummed(file.read_bytes())
+    file.write_bytes(encode_checksummed({**content, **changes}))
 
 
 def a_file(where: Path) -> Path:
@@ -345,7 +345,7 @@ def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, source
 
 
 def test_backup_in_newer_format_is_refused(copy: Path) -> None:
-    reseal(copy, format=2, tomorrow={})
+    rewrite_manifest(copy, format=2, tomorrow={})
     with pytest.raises(BackupRefusedError, match=r"format 2, but .* up to format 1"):
         opened(str(copy))
     [listed] = listing(str(copy.parent))
@@ -354,9 +354,9 @@ def test_backup_in_newer_format_is_refused(copy: Path) -> None:
 
 @pytest.mark.parametrize("name", ["../p00001.arrow", "/p00001.arrow", "p1.arrow", "x/p00001.arrow"])
 def test_manifest_with_invalid_file_name_is_refused(copy: Path, name: str) -> None:
-    content = unseal((copy / "MANIFEST").read_bytes())
+    content = decode_checksummed((copy / "MANIFEST").read_bytes())
     some = next(iter(content["files"].values()))
-    reseal(copy, files={**content["files"], name: some})
+    rewrite_manifest(copy, files={**content["files"], name: some})
     with pytest.raises(BackupRefusedError):
         opened(str(copy))
 
@@ -376,7 +376,7 @@ def test_manifest_with_invalid_file_name_is_refused(copy: Path, name: str) -> No
     ],
 )
 def test_manifest_with_invalid_field_is_refused(copy: Path, changes: dict[str, Any]) -> None:
-    reseal(copy, **changes)
+    rewrite_manifest(copy, **changes)
     with pytest.raises(BackupRefusedError):
         opened(str(copy))
     assert [one.state for one in listing(str(copy.parent))] == ["damaged"]
@@ -442,7 +442,7 @@ def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, ch
     written = write_arrow(open_location(str(copy.parent)), backup.path(partition), records)
     assert written is not None
     files = {f"p{p:05d}.arrow": list(s) for p, s in {**backup.files, partition: written}.items()}
-    reseal(copy, files=files)
+    rewrite_manifest(copy, files=files)
     assert verify(*opened(str(copy)), ignore).keys() == {backup.path(partition)}
 
 

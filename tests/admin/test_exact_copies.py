@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BackupRefusedError, UnavailableError
-from dynamo_ray.storage.checksummed import seal, unseal
+from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
 from tests.server.test_changing import balanced, join
 from tests.support.loopback import Loopback, run, until
 
@@ -240,7 +240,7 @@ def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> 
             client = await cluster.connect()
             await client.put("ordinary", b"o")
             where = await back_up(cluster, client, tmp_path / "backups")
-            content = unseal((where / "MANIFEST").read_bytes())
+            content = decode_checksummed((where / "MANIFEST").read_bytes())
             assert set(content) == {"format", "kind", "origin", "counts", "files"}
             assert {file.name for file in where.iterdir()} == {"MANIFEST", *content["files"]}
             assert await restored(cluster, where) is None
@@ -255,12 +255,12 @@ def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) 
             client = await filled(cluster)
             await client.put("ordinary", b"o")
             where = await back_up(cluster, client, tmp_path / "backups")
-        content = unseal((where / "MANIFEST").read_bytes())
+        content = decode_checksummed((where / "MANIFEST").read_bytes())
         assert content["format"] == 1
         assert set(content["counts"]) == {"keys", "values", "tombstones"}
         assert all(name.startswith("p") for name in content["files"])
         del content["exact_files"]
-        (where / "MANIFEST").write_bytes(seal(content))
+        (where / "MANIFEST").write_bytes(encode_checksummed(content))
         [listed] = listing(str(tmp_path / "backups"))
         assert listed.state == "whole" and listed.backup is not None
         assert listed.backup.counts.keys == 1 and verify(*opened(str(where)), ignore) == {}

@@ -23,7 +23,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
 from dynamo_ray.resolvers import last_write_wins
-from tests.admin.test_backup import back_up, ignore, reseal
+from tests.admin.test_backup import back_up, ignore, rewrite_manifest
 from tests.support.loopback import Loopback, run, until
 
 SMALL = Settings(partitions=4)
@@ -430,7 +430,7 @@ def test_a_restore_says_that_the_backup_lacks_exact_keys(run_scenario: Any) -> N
         assert not (await site.restore()).advice()
         assert "has no exact keys" in (await site.restore(overwrite=True)).advice()
         await site.back_up()
-        reseal(site.where, exact_lost=[0])
+        rewrite_manifest(site.where, exact_lost=[0])
         for overwrite in (False, True):
             assert "of 1 of its partitions" in (await site.restore(overwrite=overwrite)).advice()
 
@@ -516,7 +516,7 @@ def test_a_restore_that_would_leave_a_set_incomplete_is_refused(run_scenario: An
         await site.client.put("k", b"oops", w=3)
         with pytest.raises(BadRequestError, match="prefix 'dynamo-ray:first-seen:id:ours/'"):
             await site.restore(overwrite=True, prefix=b"dynamo-ray:first-seen:log:")
-        reseal(site.where, exact_lost=[0])
+        rewrite_manifest(site.where, exact_lost=[0])
         with pytest.raises(BackupRefusedError, match="may be incomplete"):
             await site.restore(overwrite=True)
         assert await site.values("k") == {b"oops"}

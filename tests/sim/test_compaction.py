@@ -120,11 +120,11 @@ def test_histories_are_linearizable_while_nodes_take_turns_to_be_down(seeds, mon
     begun, begin = [], Compactor.begin
     monkeypatch.setattr(Compactor, "begin", lambda *args: begun.append(1) or begin(*args))
     plan = replace(CACHE, exact_clients=2, exact_keys=6, exact_ttl_share=0.7, think_us=200 * MS)
-    tape = [
+    schedule = [
         Fault("power", f"n{1 + i % 3}", at_us=(300 + 2000 * i) * MS, for_us=1900 * MS)
         for i in range(3)
     ]
     for seed in range(max(4, len(seeds) // 20)):
-        result = run_seed(seed, replace(plan, operations=30, tombstone_ms=300), tape)
+        result = run_seed(seed, replace(plan, operations=30, tombstone_ms=300), schedule)
         assert result.ok, result.report()
     assert len(begun) > 10

@@ -38,7 +38,7 @@ class Guard:
     name: str
     remove: Callable[[Patch], None]
     plan: Plan
-    tape: Callable[[Roles], list[Fault]]
+    schedule: Callable[[Roles], list[Fault]]
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.name}"
@@ -53,7 +53,7 @@ HOT = Plan(
     suspect_s=0.3,
     exact_clients=3,
 )
-SLOW = replace(HOT, weather=LinkQuality(slow_share=0.3, slow_us=400 * MS), operations=25)
+SLOW = replace(HOT, link_quality=LinkQuality(slow_share=0.3, slow_us=400 * MS), operations=25)
 
 
 def one_is_enough(patch: Patch) -> None:
@@ -139,7 +139,10 @@ GUARDS = (
         "a quorum read needs equal readings from a majority",
         first_reading_is_trusted,
         replace(
-            HOT, native=False, operations=40, weather=LinkQuality(slow_share=0.1, slow_us=60 * MS)
+            HOT,
+            native=False,
+            operations=40,
+            link_quality=LinkQuality(slow_share=0.1, slow_us=60 * MS),
         ),
         lambda roles: [],
     ),
@@ -163,10 +166,10 @@ GUARDS = (
 def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
-        run.tape = tuple(guard.tape(run.cluster.preference_list(run.exact.keys[0])))
+        run.schedule = tuple(guard.schedule(run.cluster.preference_list(run.exact.keys[0])))
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
 
 
@@ -187,7 +190,7 @@ def test_concurrent_removal_of_a_key_does_not_block_writes(seed: int) -> None:
         skew_ms=3_600_000,
         append_us=20 * MS,
         sync_us=60 * MS,
-        weather=LinkQuality(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
+        link_quality=LinkQuality(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
     )
     assert run_seed(seed, world, ()).ok
 
@@ -197,5 +200,5 @@ def test_owners_with_skewed_clocks_accept_the_same_operation_ids() -> None:
 
     Otherwise one owner forgets ids up to a time that the next rejects, and the key is unwritable.
     """
-    world, tape = Plan(skew_ms=3_600_000, exact_clients=4), [Fault("crash", "n2", at_us=8524)]
-    assert run_seed(2917, world, tape).ok
+    world, schedule = Plan(skew_ms=3_600_000, exact_clients=4), [Fault("crash", "n2", at_us=8524)]
+    assert run_seed(2917, world, schedule).ok

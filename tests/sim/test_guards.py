@@ -1,7 +1,7 @@
 """Tests that removing the safeguard of any rule makes a scripted simulation fail.
 
 Each test removes a guard by patching a function, so the production code needs no switches. It then
-runs a fault schedule (`tape`): a few faults around one hot key in a small cluster. Without the
+runs a fault schedule (`schedule`): a few faults around one hot key in a small cluster. Without the
 guard, an expected checker must report a violation for one of a few seeds. With the guard, the same
 seed must pass. The names of guards and fault schedules also appear in a table in
 docs/operating/faults.md.
@@ -89,7 +89,7 @@ class Guard:
     name: str
     remove: Callable[[Patch], None]
     plan: Plan
-    tape: Callable[[Roles], list[Fault]]
+    schedule: Callable[[Roles], list[Fault]]
     caught_by: tuple[str, ...]
 
     def __str__(self) -> str:
@@ -1075,7 +1075,7 @@ NO_STAND_IN = replace(STRICT, nodes=3, operations=40, sync_s=5.0)
 # Slow messages make puts get minted twice. They are then replaced or deleted.
 REPEATED = replace(
     MIXED,
-    weather=LinkQuality(slow_share=0.15, slow_us=400 * MS),
+    link_quality=LinkQuality(slow_share=0.15, slow_us=400 * MS),
     context_share=0.8,
     delete_share=0.3,
 )
@@ -1089,7 +1089,7 @@ ONCE_EACH = replace(
     context_share=0.9,
     delete_share=0.0,
     odd_quorums=0.0,
-    weather=LinkQuality(kept_by_cut=1.0),
+    link_quality=LinkQuality(kept_by_cut=1.0),
 )
 # Put ids are remembered for three seconds.
 FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
@@ -1116,7 +1116,7 @@ BUSY = replace(
     operations=30,
     think_us=150 * MS,
     ttl_share=0.5,
-    weather=LinkQuality(delay_us=30 * MS),
+    link_quality=LinkQuality(delay_us=30 * MS),
 )
 REAL = replace(STRICT, real_storage=True)
 # Siblings accumulate, so that most of a snapshot is data that later puts do not replace.
@@ -1140,13 +1140,13 @@ MOVING = replace(
     ONE_COPY, nodes=1, newcomers=1, partitions=1, strict_share=1.0, operations=40, repeats=2
 )
 BUSILY = replace(
-    MOVING, clients=4, think_us=10 * MS, operations=30, weather=LinkQuality(delay_us=10 * MS)
+    MOVING, clients=4, think_us=10 * MS, operations=30, link_quality=LinkQuality(delay_us=10 * MS)
 )
 REPLACING = replace(STRICT, nodes=3, newcomers=1, partitions=1, operations=20, sync_s=5.0)
 OUSTING = replace(REPLACING, operations=25, timeout_ms=300, sync_s=1.0)
 OUSTED_TWICE = replace(ONE_COPY, nodes=4, newcomers=2, partitions=1, operations=25)
 OUSTING_LATE = replace(
-    OUSTING, timeout_ms=1500, suspect_s=1.5, weather=LinkQuality(kept_by_cut=1.0)
+    OUSTING, timeout_ms=1500, suspect_s=1.5, link_quality=LinkQuality(kept_by_cut=1.0)
 )
 # Many clients, because most of them soon block on the coordinator that is cut off.
 ASKING_LATE = replace(
@@ -1324,7 +1324,7 @@ GUARDS = (
         "proven-copies",
         "a stand-in that lacks the key does not count towards R",
         stand_in_without_key_counts,
-        replace(STRICT, nodes=6, strict_share=0.5, weather=LOSSY),
+        replace(STRICT, nodes=6, strict_share=0.5, link_quality=LOSSY),
         both_owners_that_acknowledged_a_write_crash,
         ("reads_see_writes",),
     ),
@@ -1460,7 +1460,7 @@ GUARDS = (
         "joint-removal",
         "an owner ignores a request to remove a tombstone if the key has since changed",
         changed_state_reaped,
-        replace(BUSY, partitions=1, weather=LinkQuality(kept_by_cut=1.0)),
+        replace(BUSY, partitions=1, link_quality=LinkQuality(kept_by_cut=1.0)),
         messages_for_tombstone_removal_are_delayed,
         ("no_breach", "nothing_lost"),
     ),
@@ -1468,7 +1468,9 @@ GUARDS = (
         "joint-removal",
         "a tombstone's removal is confirmed again after delayed writes have expired",
         asked_once,
-        replace(REAPING, operations=60, think_us=100 * MS, weather=LinkQuality(kept_by_cut=1.0)),
+        replace(
+            REAPING, operations=60, think_us=100 * MS, link_quality=LinkQuality(kept_by_cut=1.0)
+        ),
         writes_to_one_owner_are_delayed,
         ("no_breach", "nothing_revived", "copies_equal"),
     ),
@@ -1492,7 +1494,9 @@ GUARDS = (
         "joint-removal",
         "a coordinator sends no messages for a request after its final deadline",
         operations_never_end,
-        replace(REAPING, operations=20, think_us=700 * MS, weather=LinkQuality(kept_by_cut=1.0)),
+        replace(
+            REAPING, operations=20, think_us=700 * MS, link_quality=LinkQuality(kept_by_cut=1.0)
+        ),
         coordinator_is_paused_until_a_tombstone_is_removed,
         ("nothing_revived", "no_breach"),
     ),
@@ -1548,7 +1552,7 @@ GUARDS = (
         "single-writer",
         "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
-        replace(MOVING, operations=100, weather=LinkQuality(kept_by_cut=1.0)),
+        replace(MOVING, operations=100, link_quality=LinkQuality(kept_by_cut=1.0)),
         source_loses_power_after_a_move,
         (
             "reads_see_writes",
@@ -1758,11 +1762,11 @@ GUARDS = (
 def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
-        run.tape = tuple(guard.tape(run.cluster.preference_list(run.keys[0])))
+        run.schedule = tuple(guard.schedule(run.cluster.preference_list(run.keys[0])))
         run.begin()
         with suppress(MalformedStateError):  # without checksums, a damaged state can be loaded
             run.work()
-            run.calm()
+            run.heal()
         return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
 
 

@@ -31,7 +31,7 @@ class Guard:
     name: str
     remove: Callable[[Patch], None]
     says: str
-    tape: Sequence[Fault]
+    schedule: Sequence[Fault]
 
     def __str__(self) -> str:
         return self.name
@@ -118,12 +118,12 @@ GUARDS = (
 
 def violations(guard: Guard, seed: int) -> list[str]:
     """Run the guard's faults with one seed and return the descriptions of all violations."""
-    with Run(seed, MIXED, guard.tape) as simulation:
+    with Run(seed, MIXED, guard.schedule) as simulation:
         simulation.begin()
         if simulation.history.violations:  # a broken cluster would take minutes to time out
             return [one.text for one in simulation.history.violations]
         simulation.work()
-        simulation.calm()
+        simulation.heal()
         return [text for verdict in simulation.result().verdicts for text in verdict.evidence]
 
 

@@ -33,7 +33,7 @@ class Guard:
     name: str
     remove: Callable[[Patch], None]
     plan: Plan
-    tape: Callable[[Roles], list[Fault]]
+    schedule: Callable[[Roles], list[Fault]]
     caught_by: str = "keys_found"
 
     def __str__(self) -> str:
@@ -235,10 +235,10 @@ def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
         key = run.exact.keys[0] if guard.plan.exact_clients else run.keys[0]
-        run.tape = tuple(guard.tape(run.cluster.preference_list(key)))
+        run.schedule = tuple(guard.schedule(run.cluster.preference_list(key)))
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
 
 

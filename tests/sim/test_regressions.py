@@ -25,7 +25,7 @@ class Story:
     name: str
     seed: int
     plan: Plan
-    tape: tuple[Fault, ...]
+    schedule: tuple[Fault, ...]
     story: str
 
 
@@ -60,7 +60,7 @@ STORIES = (
             sync_us=500,
             suspect_s=0.3,
             sync_s=0.2,
-            weather=LinkQuality(delay_us=3000, tail_us=500),
+            link_quality=LinkQuality(delay_us=3000, tail_us=500),
         ),
         (
             Fault("full", "n2", at_us=410_950, for_us=591_830),
@@ -91,7 +91,7 @@ STORIES = (
             append_us=20 * MS,
             sync_us=60 * MS,
             sync_s=0.2,
-            weather=LinkQuality(delay_us=500, tail_us=50, slow_share=0.2, slow_us=900 * MS),
+            link_quality=LinkQuality(delay_us=500, tail_us=50, slow_share=0.2, slow_us=900 * MS),
         ),
         (
             Fault("coordinator", "c2", after=("c2", "ClientPut", 1), for_us=52_940),
@@ -126,7 +126,7 @@ STORIES = (
             sync_us=5000,
             hint_bytes=400,
             sync_s=0.2,
-            weather=LinkQuality(delay_us=3000, tail_us=500, kept_by_cut=0.0),
+            link_quality=LinkQuality(delay_us=3000, tail_us=500, kept_by_cut=0.0),
         ),
         (
             Fault("full", "n2", at_us=800_000, for_us=150_000),
@@ -206,7 +206,7 @@ STORIES = (
             odd_quorums=0.3,
             delete_share=0.0,
             many_share=0.2,
-            weather=LinkQuality(delay_us=100, tail_us=50, loss=0.02, kept_by_cut=1.0),
+            link_quality=LinkQuality(delay_us=100, tail_us=50, loss=0.02, kept_by_cut=1.0),
             append_us=20 * MS,
             sync_us=5 * MS,
             hint_bytes=1,
@@ -247,7 +247,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(delay_us=3000, tail_us=500, slow_share=0.05, slow_us=900 * MS),
+            link_quality=LinkQuality(delay_us=3000, tail_us=500, slow_share=0.05, slow_us=900 * MS),
             skew_ms=3_600_000,
             append_us=500,
             sync_us=5 * MS,
@@ -289,7 +289,7 @@ STORIES = (
             context_share=0.2,
             delete_share=0.7,
             many_share=0.2,
-            weather=LinkQuality(delay_us=500, tail_us=50, loss=0.02, kept_by_cut=1.0),
+            link_quality=LinkQuality(delay_us=500, tail_us=50, loss=0.02, kept_by_cut=1.0),
             append_us=50,
             tick_s=0.1,
             timeout_max_s=0.3,
@@ -326,7 +326,7 @@ STORIES = (
             odd_quorums=0.0,
             context_share=0.2,
             delete_share=0.3,
-            weather=LinkQuality(delay_us=3000),
+            link_quality=LinkQuality(delay_us=3000),
             sync_us=60 * MS,
             real_storage=True,
             timeout_max_s=0.3,
@@ -385,7 +385,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.0,
             ttl_share=0.2,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=3000,
                 tail_us=5000,
                 slow_share=0.2,
@@ -439,7 +439,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0
             ),
             skew_ms=50,
@@ -483,7 +483,7 @@ STORIES = (
             delete_share=0.7,
             many_share=0.0,
             ttl_share=0.5,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=100,
                 tail_us=50,
                 slow_share=0.05,
@@ -546,7 +546,7 @@ STORIES = (
             context_share=0.2,
             delete_share=0.3,
             many_share=0.0,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=3000, tail_us=500, slow_share=0.2, slow_us=200000, kept_by_cut=0.0
             ),
             append_us=500,
@@ -600,7 +600,7 @@ STORIES = (
             delete_share=0.3,
             many_share=0.0,
             ttl_share=0.5,
-            weather=LinkQuality(tail_us=50, slow_us=20000, loss=0.02, kept_by_cut=0.0),
+            link_quality=LinkQuality(tail_us=50, slow_us=20000, loss=0.02, kept_by_cut=0.0),
             append_us=500,
             sync_us=60000,
             real_storage=True,
@@ -647,7 +647,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0),
+            link_quality=LinkQuality(tail_us=500, slow_share=0.05, slow_us=20000, kept_by_cut=0.0),
             skew_ms=3600000,
             append_us=20000,
             sync_us=60000,
@@ -690,7 +690,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(tail_us=5000, slow_share=0.05, slow_us=20000, kept_by_cut=1.0),
+            link_quality=LinkQuality(tail_us=5000, slow_share=0.05, slow_us=20000, kept_by_cut=1.0),
             skew_ms=3600000,
             append_us=50,
             sync_us=500,
@@ -738,7 +738,7 @@ STORIES = (
             context_share=0.9,
             delete_share=0.3,
             many_share=0.0,
-            weather=LinkQuality(tail_us=500, slow_us=900000, kept_by_cut=1.0),
+            link_quality=LinkQuality(tail_us=500, slow_us=900000, kept_by_cut=1.0),
             skew_ms=3600000,
             append_us=20000,
             sync_us=5000,
@@ -791,7 +791,7 @@ STORIES = (
             delete_share=0.0,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=3000,
                 tail_us=5000,
                 slow_share=0.2,
@@ -859,7 +859,7 @@ STORIES = (
             odd_quorums=0.3,
             context_share=0.9,
             many_share=0.0,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=3000,
                 tail_us=50,
                 slow_share=0.05,
@@ -912,7 +912,7 @@ STORIES = (
             delete_share=0.7,
             many_share=0.2,
             ttl_share=0.5,
-            weather=LinkQuality(delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000),
+            link_quality=LinkQuality(delay_us=100, tail_us=500, slow_share=0.05, slow_us=20000),
             skew_ms=50,
             append_us=500,
             sync_us=500,
@@ -958,7 +958,7 @@ STORIES = (
             delete_share=0.4,
             many_share=0.2,
             ttl_share=0.2,
-            weather=LinkQuality(tail_us=500, slow_share=0.2, slow_us=20000, kept_by_cut=1.0),
+            link_quality=LinkQuality(tail_us=500, slow_share=0.2, slow_us=20000, kept_by_cut=1.0),
             skew_ms=5000,
             append_us=500,
             sync_us=60000,
@@ -1003,7 +1003,7 @@ STORIES = (
             odd_quorums=0.0,
             delete_share=0.4,
             many_share=0.0,
-            weather=LinkQuality(
+            link_quality=LinkQuality(
                 delay_us=3000, tail_us=5000, slow_share=0.2, slow_us=900000, loss=0.02
             ),
             append_us=500,
@@ -1040,7 +1040,7 @@ STORIES = (
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.name)
 def test_past_failure_does_not_recur(story: Story) -> None:
-    result = run_seed(story.seed, story.plan, story.tape)
+    result = run_seed(story.seed, story.plan, story.schedule)
     assert result.ok, f"{story.story}\n{result.report()}"
 
 
@@ -1074,8 +1074,8 @@ def test_node_that_joins_during_an_upgrade_does_not_block_it() -> None:
     The upgrade must not wait for that node, or neither would ever finish.
     """
     old = Plan(operations=30, exact_clients=2, newcomers=1, release=Level.FIRST)
-    tape = Fault("upgrade", "n1", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
-    assert run_seed(0, old, tape, ladder=False).ok
+    schedule = Fault("upgrade", "n1", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
+    assert run_seed(0, old, schedule, ladder=False).ok
 
 
 def _replica(name: bytes, settings: Settings) -> Replica:
@@ -1096,8 +1096,8 @@ def test_graceful_stop_on_a_full_disk_may_leave_records_unlogged() -> None:
     """A node that cannot log at its stop doubts its data after the restart, which is no error."""
     plan = replace(DISKS, durability="memory", operations=20)
     for seed in range(4):
-        tape = Fault("full", "n1", 200 * MS, 1500 * MS), Fault("stop", "n1", 400 * MS, 400 * MS)
-        result = run_seed(seed, plan, tape, ladder=False)
+        schedule = Fault("full", "n1", 200 * MS, 1500 * MS), Fault("stop", "n1", 400 * MS, 400 * MS)
+        result = run_seed(seed, plan, schedule, ladder=False)
         assert result.ok, result.report()
 
 
@@ -1105,6 +1105,9 @@ def test_snapshot_may_hold_an_unlogged_write_at_durability_memory() -> None:
     """The append fails on a full disk, a snapshot is taken, and the node crashes before a retry."""
     plan = replace(DISKS, durability="memory", operations=20, keys=8)
     for seed in (1, 4):
-        tape = Fault("full", "n1", 200 * MS, 450 * MS), Fault("crash", "n1", 1050 * MS, 200 * MS)
-        result = run_seed(seed, plan, tape, ladder=False)
+        schedule = (
+            Fault("full", "n1", 200 * MS, 450 * MS),
+            Fault("crash", "n1", 1050 * MS, 200 * MS),
+        )
+        result = run_seed(seed, plan, schedule, ladder=False)
         assert result.ok, result.report()

@@ -23,7 +23,7 @@ from dynamo_ray.native import module
 from dynamo_ray.sim import soak as soaking
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.checkers.witness import Witness
-from dynamo_ray.sim.faults.schedule import Fault, draw_tape
+from dynamo_ray.sim.faults.schedule import Fault, draw_schedule
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.sim.runs import WORKLOADS
@@ -62,7 +62,7 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
             with Run(seed, replace(plan, native=native, inline_serving=inline_serving), ()) as run:
                 run.begin()
                 run.work()
-                run.calm()
+                run.heal()
                 assert run.result().ok
                 history = run.history
                 writes = [(one.value, one.outcome) for one in history.writes]
@@ -93,9 +93,9 @@ def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
 
     monkeypatch.setattr(Witness, "on_submit", on_submit)
     plan = Plan(nodes=5, clients=4, operations=40, keys=3, styles=("mixed",) * 3, native=True)
-    tape = [Fault("crash", "n2", 100_000, 3_000_000)]
+    schedule = [Fault("crash", "n2", 100_000, 3_000_000)]
     for seed in range(2):
-        result = run_seed(seed, replace(plan, inline_serving=inline_serving), tape)
+        result = run_seed(seed, replace(plan, inline_serving=inline_serving), schedule)
         assert result.ok, result.report()
     assert min(seen.values()) > 2, seen
 
@@ -103,8 +103,8 @@ def test_checkers_see_siblings_deltas_and_hints_of_the_fast_path(
 def test_gracefully_stopped_members_recover_complete_logs() -> None:
     plan = Plan(clients=3, operations=30, append_us=2000, faults=frozenset({"stop"}), native=True)
     for seed in range(4):
-        tape = draw_tape(replace(plan, fault_count=6), Random(seed))
-        result = run_seed(seed, plan, tape)
+        schedule = draw_schedule(replace(plan, fault_count=6), Random(seed))
+        result = run_seed(seed, plan, schedule)
         assert result.ok, result.report()
 
 
@@ -161,11 +161,11 @@ def test_soak_runs_every_workload_and_names_the_one_that_fails(monkeypatch, caps
 
 
 def test_run_renders_a_sequence_diagram() -> None:
-    tape = (Fault("crash", "n1", at_us=1000),)
-    with Run(1, Plan(clients=1, operations=3), tape, trace=True) as run:
+    schedule = (Fault("crash", "n1", at_us=1000),)
+    with Run(1, Plan(clients=1, operations=3), schedule, trace=True) as run:
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         picture = run.result(ladder=True).ladder.splitlines()
     assert picture[0].split() == ["t", "(ms)", "client1", "c1", "c2", "n1", "n2", "n3"]
     assert any("** crash n1 **" in line for line in picture)

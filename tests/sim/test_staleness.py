@@ -37,7 +37,7 @@ class Probing:
 
     def __init__(self, seed: int, late: str) -> None:
         self.world = World(seed)
-        plan = Plan(nodes=5, partitions=16, weather=LinkQuality(split_share=0.0))
+        plan = Plan(nodes=5, partitions=16, link_quality=LinkQuality(split_share=0.0))
         self.cluster = SimCluster(self.world, plan)
         self._late = late
         self._chance = self.world.stream("probes")

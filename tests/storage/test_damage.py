@@ -21,10 +21,10 @@ from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import DamagedIdentityError
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.log import segment_path
+from dynamo_ray.storage.markers import REACHED
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.unsynced import REACHED
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import (
     held,
@@ -65,7 +65,9 @@ def closed_disk(after: list[list[Record]]) -> MemoryDisk:
 @pytest.fixture(autouse=True)
 def cache_parsed_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cache the parsing of files, because only one file differs from case to case."""
-    monkeypatch.setattr(checksummed, "unseal", lru_cache(maxsize=64)(checksummed.unseal))
+    monkeypatch.setattr(
+        checksummed, "decode_checksummed", lru_cache(maxsize=64)(checksummed.decode_checksummed)
+    )
     monkeypatch.setattr(snapshot, "read_arrow", lru_cache(maxsize=64)(snapshot.read_arrow))
 
 

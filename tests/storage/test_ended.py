@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.storage.ended import ENDED, mark_ended, sync_log
 from dynamo_ray.storage.errors import SyncFailedError, WriteFailedError
+from dynamo_ray.storage.markers import ENDED, mark_ended, sync_log
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import (
     PARTITIONS,

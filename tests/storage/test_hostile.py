@@ -20,7 +20,7 @@ import pytest
 
 from dynamo_ray.storage import recovery
 from dynamo_ray.storage import snapshot as snapshots
-from dynamo_ray.storage.checksummed import seal, unseal
+from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
 from dynamo_ray.storage.codec import SCHEMA, Record, columns_of
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
@@ -99,15 +99,15 @@ def assert_memory_below(most: int = 32 << 20) -> Iterator[None]:
 def manifest_with(disk: MemoryDisk, **changes: Any) -> MemoryDisk:
     """Return a copy of the disk whose manifest has changed fields and a valid checksum."""
     other = disk.killed()
-    content = unseal(disk.read(MANIFEST_PATH))
-    other.write(MANIFEST_PATH, [seal({**content, **changes})])
+    content = decode_checksummed(disk.read(MANIFEST_PATH))
+    other.write(MANIFEST_PATH, [encode_checksummed({**content, **changes})])
     return other
 
 
 def partition_with(disk: MemoryDisk, content: bytes, records: int) -> MemoryDisk:
     """Return a copy of the disk with `content` as partition 0's file and a matching manifest."""
     checksum = blake2b(content, digest_size=16).hexdigest()
-    files = unseal(disk.read(MANIFEST_PATH))["files"]
+    files = decode_checksummed(disk.read(MANIFEST_PATH))["files"]
     files = {**files, "p00000.arrow": [len(content), checksum, records]}
     other = manifest_with(disk, files=files)
     other.write(file_path(1, 0), [content])
@@ -253,7 +253,9 @@ def test_identity_with_a_value_out_of_range_is_refused(
     memory: MemoryDisk, changes: dict[str, Any]
 ) -> None:
     disk = memory.killed()
-    disk.write("IDENTITY", [seal({**unseal(disk.read("IDENTITY")), **changes})])
+    disk.write(
+        "IDENTITY", [encode_checksummed({**decode_checksummed(disk.read("IDENTITY")), **changes})]
+    )
     with assert_memory_below(), pytest.raises(DamagedIdentityError, match="IDENTITY is damaged"):
         Store.open(disk, opening())
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.storage import identity as identities
-from dynamo_ray.storage.checksummed import seal, unseal, write_sealed
+from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -150,10 +150,10 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 def test_directory_in_newer_format_is_refused() -> None:
     disk = MemoryDisk()
     run_once(disk)
-    content = unseal(disk.read("IDENTITY"))
+    content = decode_checksummed(disk.read("IDENTITY"))
     content.pop("checksum", None)
     newer = disk.killed()
-    write_sealed(newer, "IDENTITY", {**content, "format": identities.FORMAT + 1, "more": []})
+    write_checksummed(newer, "IDENTITY", {**content, "format": identities.FORMAT + 1, "more": []})
     with pytest.raises(NewerFormatError, match="newer release"):
         Store.open(newer, opening())
     newer = disk.killed()
@@ -181,7 +181,16 @@ def test_identity_with_any_changed_byte_is_refused() -> None:
 
 @pytest.mark.parametrize(
     "content",
-    [b"", b"{}", b"[]", b"null", b"[" * 100_000, b"\xff", seal({}), seal({"format": "1"})],
+    [
+        b"",
+        b"{}",
+        b"[]",
+        b"null",
+        b"[" * 100_000,
+        b"\xff",
+        encode_checksummed({}),
+        encode_checksummed({"format": "1"}),
+    ],
 )
 def test_invalid_identity_content_is_refused(content: bytes) -> None:
     disk = MemoryDisk()
@@ -197,7 +206,9 @@ def test_invalid_identity_content_is_refused(content: bytes) -> None:
 def test_identity_with_invalid_fields_is_refused(change: dict[str, object]) -> None:
     disk = MemoryDisk()
     run_once(disk)
-    disk.write("IDENTITY", [seal({**unseal(disk.read("IDENTITY")), **change})])
+    disk.write(
+        "IDENTITY", [encode_checksummed({**decode_checksummed(disk.read("IDENTITY")), **change})]
+    )
     with pytest.raises(DamagedIdentityError, match="fields"):
         Store.open(disk, opening())
 
@@ -250,16 +261,16 @@ def test_start_after_a_crash_in_the_first_start_is_not_doubted() -> None:
                 assert looked_at(disk.unplugged(names, how)).complete
 
 
-# ---- sealed files
+# ---- checksummed files
 
 
 @given(st.dictionaries(st.text(max_size=5), st.integers() | st.text(max_size=5), max_size=4))
-def test_unseal_returns_the_sealed_content(content: dict[str, object]) -> None:
+def test_checksummed_json_round_trips(content: dict[str, object]) -> None:
     content.pop("checksum", None)
-    assert unseal(seal(content)) == content
+    assert decode_checksummed(encode_checksummed(content)) == content
 
 
-def test_sealed_file_is_readable_text() -> None:
+def test_checksummed_file_is_readable_text() -> None:
     disk = MemoryDisk()
     run_once(disk)
     text = disk.read("IDENTITY").decode()
@@ -275,9 +286,9 @@ def test_sealed_file_is_readable_text() -> None:
         lambda text: text.replace(b'"a": 1', b'"a": 2, "a": 1'),
     ],
 )
-def test_altered_sealed_file_is_refused(change: Callable[[bytes], bytes]) -> None:
+def test_altered_checksummed_file_is_refused(change: Callable[[bytes], bytes]) -> None:
     with pytest.raises(DamagedFileError):
-        unseal(change(seal({"a": 1})))
+        decode_checksummed(change(encode_checksummed({"a": 1})))
 
 
 def test_identity_is_saved_with_all_its_fields() -> None:

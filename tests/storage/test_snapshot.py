@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.native import module
 from dynamo_ray.storage import snapshot as snapshots
-from dynamo_ray.storage.checksummed import seal, unseal, write_sealed
+from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed, write_checksummed
 from dynamo_ray.storage.codec import SCHEMA, Columns, Record, columns_of
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
@@ -29,7 +29,7 @@ from dynamo_ray.storage.snapshot import (
     parse_map,
     read_arrow,
     read_manifest,
-    read_sealed_arrow,
+    read_verified_arrow,
 )
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import NAMES_LEFT, MemoryDisk, Stopped
@@ -110,7 +110,7 @@ def test_snapshot_replaces_the_log() -> None:
 
 def test_snapshot_manifest_lists_its_files() -> None:
     disk = with_snapshot()
-    content = unseal(disk.read(f"{directory(1)}/{MANIFEST}"))
+    content = decode_checksummed(disk.read(f"{directory(1)}/{MANIFEST}"))
     assert content["position"] == 1 and content["format"] == 1 and content["segment"] == 1
     assert set(content["files"]) == {f"p{p:05d}.arrow" for p in range(PARTITIONS)}
     size, _, records = content["files"]["p00003.arrow"]
@@ -368,9 +368,9 @@ def test_manifest_with_an_invalid_file_name_is_refused(tmp_path: Path, name: str
     take_snapshot(store)
     store.append([record(99)])
     store.cut_log()
-    content = unseal(disk.read(f"{directory(1)}/{MANIFEST}"))
+    content = decode_checksummed(disk.read(f"{directory(1)}/{MANIFEST}"))
     content["files"][name] = content["files"]["p00001.arrow"]
-    write_sealed(disk, f"{directory(1)}/{MANIFEST}", content)
+    write_checksummed(disk, f"{directory(1)}/{MANIFEST}", content)
     with pytest.raises(DamagedFileError):
         read_manifest(disk, OWNER, PARTITIONS, 1)
     disk.close()
@@ -418,7 +418,7 @@ def test_links_instead_of_files_are_not_followed(tmp_path: Path) -> None:
 def test_manifest_with_invalid_fields_is_refused(change: dict[str, object]) -> None:
     disk = with_snapshot()
     path = f"{directory(1)}/{MANIFEST}"
-    disk.write(path, [seal({**_content(disk.read(path)), **change})])
+    disk.write(path, [encode_checksummed({**_content(disk.read(path)), **change})])
     with pytest.raises(DamagedFileError):
         read_manifest(disk, OWNER, PARTITIONS, 1)
     assert looked_at(disk).suspect
@@ -429,19 +429,19 @@ def test_snapshot_file_must_match_the_sizes_in_the_manifest() -> None:
     path = f"{directory(1)}/{MANIFEST}"
     content = _content(disk.read(path))
     content["files"]["p00003.arrow"][0] = 1 << 50
-    disk.write(path, [seal(content)])
+    disk.write(path, [encode_checksummed(content)])
     generation = read_manifest(disk, OWNER, PARTITIONS, 1)
     with pytest.raises(DamagedFileError, match="the length of"):
-        read_sealed_arrow(disk, file_path(1, 3), 3, generation.files[3])
+        read_verified_arrow(disk, file_path(1, 3), 3, generation.files[3])
     content["files"]["p00004.arrow"][2] += 1
-    disk.write(path, [seal(content)])
+    disk.write(path, [encode_checksummed(content)])
     with pytest.raises(DamagedFileError, match="should hold exactly"):
         files = read_manifest(disk, OWNER, PARTITIONS, 1).files
-        read_sealed_arrow(disk, file_path(1, 4), 4, files[4])
+        read_verified_arrow(disk, file_path(1, 4), 4, files[4])
 
 
-def _content(sealed: bytes) -> dict[str, object]:
-    return unseal(sealed)
+def _content(stored: bytes) -> dict[str, object]:
+    return decode_checksummed(stored)
 
 
 # ---- Arrow files from other writers

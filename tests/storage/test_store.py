@@ -22,9 +22,9 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.sim.virtual.disk import SimulatedDisk
 from dynamo_ray.storage.codec import Record, columns_of, encode
 from dynamo_ray.storage.disk import Disk, RealDisk
-from dynamo_ray.storage.earlier import is_legacy, mark_legacy
 from dynamo_ray.storage.errors import AppendFailedError, WriteFailedError
 from dynamo_ray.storage.frames import SEGMENT_BYTES, frame
+from dynamo_ray.storage.markers import is_legacy, mark_legacy
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk

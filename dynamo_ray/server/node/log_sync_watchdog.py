@@ -20,8 +20,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.ended import mark_ended, sync_log
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
+from dynamo_ray.storage.markers import mark_ended, sync_log
 
 LOCK_S = 2.0
 POLL_S = 0.002

@@ -42,11 +42,11 @@ from dynamo_ray.storage.errors import (
     SyncFailedError,
     WriteFailedError,
 )
+from dynamo_ray.storage.markers import FOLDER, has_voted, mark_voted
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.registers import exact_options, mark_doubted, recovery_advice
 from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.voted import FOLDER, has_voted, mark_voted
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 CHECK_EVERY_S = 0.05

@@ -74,9 +74,9 @@ class SnapshotTask(ABC):
             return {"problem": str(error)}
         return {
             "generation": snapshot.number,
-            "files": len(snapshot.seals),
-            "records": sum(seal.records for seal in snapshot.seals),
-            "bytes": sum(seal.size for seal in snapshot.seals),
+            "files": len(snapshot.checksums),
+            "records": sum(entry.records for entry in snapshot.checksums),
+            "bytes": sum(entry.size for entry in snapshot.checksums),
             "seconds": round(runtime.monotonic() - began, 3),
             "hold_ms": round(self.stall_s * 1000, 2),
             "at_ms": runtime.wall_ms(),

@@ -27,7 +27,6 @@ from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import Columns, warm_up
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.earlier import mark_legacy
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     StorageError,
@@ -35,6 +34,7 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
 )
 from dynamo_ray.storage.log import BorrowedLog
+from dynamo_ray.storage.markers import mark_legacy
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts

@@ -19,13 +19,13 @@ Undo = Callable[[], None]
 
 
 class Nemesis:
-    def __init__(self, cluster: SimCluster, tape: Iterable[Fault]) -> None:
+    def __init__(self, cluster: SimCluster, schedule: Iterable[Fault]) -> None:
         self.cluster = cluster
         self.injected: list[tuple[int, Fault]] = []
         self._is_stopped = False
         self._points: dict[tuple[str, str], list[tuple[int, Fault]]] = {}
         self._counts: dict[tuple[str, str], int] = {}
-        for fault in tape:
+        for fault in schedule:
             if fault.after is None:
                 cluster.world.after(fault.at_us / SECOND, None, self._begin, fault)
             else:

@@ -30,7 +30,7 @@ from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.network import message_of
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.earlier import mark_legacy
+from dynamo_ray.storage.markers import mark_legacy
 
 MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys(

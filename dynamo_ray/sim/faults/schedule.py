@@ -69,7 +69,7 @@ class Fault:
     after: tuple[str, str, int] | None = None
 
 
-def draw_tape(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+def draw_schedule(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     kinds = sorted(plan.faults)
     if not kinds:
         return ()

@@ -40,9 +40,9 @@ DEFAULT_LINKS = LinkQuality()
 
 
 class Network:
-    def __init__(self, world: World, weather: LinkQuality = DEFAULT_LINKS) -> None:
+    def __init__(self, world: World, link_quality: LinkQuality = DEFAULT_LINKS) -> None:
         self.world = world
-        self.weather = weather
+        self.link_quality = link_quality
         self.rng = world.stream("network")
         self.received = 0
         self._streams: dict[Stream, None] = {}
@@ -77,7 +77,11 @@ class Network:
     def _release(self) -> None:
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
-            if stream.has_held and not is_cut and self.rng.random() >= self.weather.kept_by_cut:
+            if (
+                stream.has_held
+                and not is_cut
+                and self.rng.random() >= self.link_quality.kept_by_cut
+            ):
                 self._break(stream)
         held, self._held = self._held, []
         for action in held:
@@ -140,12 +144,12 @@ class Network:
         return await connected
 
     def delay_s(self, size: int = 0) -> float:
-        weather, rng = self.weather, self.rng
-        delay_us = weather.delay_us + 4 * weather.tail_us * rng.random() * rng.random()
-        if weather.slow_share and rng.random() < weather.slow_share:
-            delay_us += weather.slow_us * rng.random()
+        link_quality, rng = self.link_quality, self.rng
+        delay_us = link_quality.delay_us + 4 * link_quality.tail_us * rng.random() * rng.random()
+        if link_quality.slow_share and rng.random() < link_quality.slow_share:
+            delay_us += link_quality.slow_us * rng.random()
         delay_s = delay_us / SECOND + size / BYTES_PER_S
-        while weather.loss and rng.random() < weather.loss:
+        while link_quality.loss and rng.random() < link_quality.loss:
             delay_s += RESEND_S * rng.random()
         self.last_arrival = max(self.last_arrival, self.world.now + delay_s)
         return delay_s
@@ -213,7 +217,7 @@ class Stream(asyncio.Transport):
             return
         data, rng = bytes(data), self._network.rng
         self._in_flight += len(data)
-        if len(data) > 1 and rng.random() < self._network.weather.split_share:
+        if len(data) > 1 and rng.random() < self._network.link_quality.split_share:
             at = rng.randrange(1, len(data))
             self._send(data[:at])
             data = data[at:]

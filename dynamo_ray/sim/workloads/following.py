@@ -27,11 +27,11 @@ EVENTS = ("add", *("lose", "isolate") * 3, "drain", "drain", "hide", "zone", "he
 
 
 class FollowingRun(Run):
-    def __init__(self, seed: int, plan: Plan, tape: Sequence[Fault] | None = None) -> None:
-        super().__init__(seed, plan, tape)
+    def __init__(self, seed: int, plan: Plan, schedule: Sequence[Fault] | None = None) -> None:
+        super().__init__(seed, plan, schedule)
         self.ray = SimRay(self.cluster)
         self._rng = self.world.stream("machines")
-        self._is_calm = False
+        self._is_healed = False
 
     def begin(self) -> None:
         super().begin()
@@ -45,7 +45,7 @@ class FollowingRun(Run):
 
     def after(self, delay_s: float, action: Callable[[], object]) -> None:
         """Call `action` after a delay, unless the recovery phase has begun by then."""
-        self.world.after(delay_s, None, lambda: self._is_calm or action())
+        self.world.after(delay_s, None, lambda: self._is_healed or action())
 
     def _inject(self, kind: str) -> None:
         ray, rng = self.ray, self._rng
@@ -71,9 +71,9 @@ class FollowingRun(Run):
             ray.has_head = False
             self.after(for_s / 2, partial(setattr, ray, "has_head", True))
 
-    def calm(self) -> None:
+    def heal(self) -> None:
         """Bring all machines back, wait until the cluster has followed, and recover as usual."""
-        self._is_calm = True
+        self._is_healed = True
         lost_before = self.lost_writes()  # some may still be in flight from a replaced node
         self.ray.heal()
         self.ray.draining.clear()
@@ -85,7 +85,7 @@ class FollowingRun(Run):
             self._violation("following", problem)
         if lost := sorted(self.cluster.lost_votes()):
             self._violation("following", f"exact keys are blocked in partitions {lost}")
-        super().calm()
+        super().heal()
         if writes := sorted(lost_before | self.lost_writes()):
             self._violation("following", f"the acknowledged writes {writes} were lost")
 
@@ -145,5 +145,5 @@ def run_following(seed: int) -> Result:
         run.begin()
         run.draw_events()
         run.work()
-        run.calm()
+        run.heal()
         return run.result()

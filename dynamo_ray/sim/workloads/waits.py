@@ -181,5 +181,5 @@ def run_waiting(seed: int, plan: Plan | None = None) -> Result:
     with WaitingRun(seed, plan or waiting_plan(seed)) as run:
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         return run.result()

@@ -25,9 +25,9 @@ from dynamo_ray.storage import identity, registers
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk, boot_id
 from dynamo_ray.storage.examine import options_for
+from dynamo_ray.storage.markers import mark_voted
 from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.voted import mark_voted
 from tests.cli.conftest import Command
 
 PARTITIONS = 8

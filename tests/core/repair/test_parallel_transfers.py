@@ -83,7 +83,7 @@ class Moving:
                 world.advance(node)
                 world.start(node)
 
-    def calm(self) -> None:
+    def heal(self) -> None:
         """End all faults and run the cluster until no transfer is pending."""
         world = self.world
         world.lost = world.muted = ()
@@ -105,7 +105,7 @@ def test_owner_has_every_acknowledged_write_after_transfers_and_faults(seed: int
         for _ in range(at.rng.choice((0, 3, 30))):
             at.write()
         at.world.tick(passed_ms=at.rng.choice((100, 100, 400, 3500)))
-    at.calm()
+    at.heal()
     placed = at.world.placements[NODES[0]]
     assert not placed.under_way and at.world.published and at.acknowledged
     for (partition, key), value in at.acknowledged.items():

@@ -36,7 +36,7 @@ HOT = Plan(
     suspect_s=0.3,
     faults=frozenset({"point"}),
     fault_count=0,
-    weather=LinkQuality(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
+    link_quality=LinkQuality(delay_us=500, tail_us=500, slow_share=0.05, slow_us=200 * MS),
 )
 NO_COMPACTIONS = replace(HOT, small_bytes=0)
 UNNAMED = Dot(b"unnamed", 0)
@@ -167,6 +167,8 @@ def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
 
 def test_naming_entries_by_their_own_put_fails_only_if_puts_are_minted_twice(monkeypatch):
     entries_are_named_by_their_own_put(monkeypatch)
-    result = run_seed(1, replace(NO_COMPACTIONS, weather=Plan().weather), (), ladder=False)
+    result = run_seed(
+        1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False
+    )
     assert result.ok, result.report()
     assert result.shared.acknowledged > 20 and not result.shared.changes_minted_twice

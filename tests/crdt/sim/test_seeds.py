@@ -46,15 +46,15 @@ def test_shared_values_survive_nodes_that_join_leave_and_are_replaced():
         siblings=4,
         small_bytes=0,
     )
-    tape = [
+    schedule = [
         Fault("join", "n1", at_us=50 * MS),
         Fault("split", "n3", at_us=100 * MS, for_us=400 * MS),
         Fault("replace", "n2", at_us=900 * MS),
         Fault("leave", "n1", at_us=1700 * MS),
     ]
-    result = run_seed(1, plan, tape)
+    result = run_seed(1, plan, schedule)
     assert result.ok, result.report()
-    assert len(result.faults) == len(tape) and result.shared.acknowledged > 30
+    assert len(result.faults) == len(schedule) and result.shared.acknowledged > 30
 
 
 def test_a_run_with_shared_values_is_deterministic():
@@ -87,7 +87,7 @@ def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
     with Run(1, SMALL, ()) as run:
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         assert run.result().ok
     for call in run.add_ons.shared.calls:
         if call.outcome == OK and applies(call):

@@ -41,7 +41,7 @@ SLOW = replace(
     operations=20,
     think_us=10 * MS,
     sync_us=200,
-    weather=LinkQuality(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
+    link_quality=LinkQuality(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
 )
 # The owners' answers do not reach the coordinators, so writes take effect unconfirmed.
 ANSWERS_ARE_HELD = tuple(
@@ -57,7 +57,7 @@ class Guard:
     name: str
     remove: Callable[[pytest.MonkeyPatch], None]
     plan: Plan = HOT
-    tape: tuple[Fault, ...] = ()
+    schedule: tuple[Fault, ...] = ()
     checker: str = "linearizable"
 
     def __str__(self) -> str:
@@ -161,13 +161,13 @@ GUARDS = (
         "known-outcomes",
         "a Redis command whose write may have been applied is not run again",
         unknown_writes_are_retried,
-        tape=ANSWERS_ARE_HELD,
+        schedule=ANSWERS_ARE_HELD,
     ),
     Guard(
         "known-outcomes",
         "a Redis command that may have been applied is reported as UNKNOWN",
         unknown_is_reported_as_not_done,
-        tape=ANSWERS_ARE_HELD,
+        schedule=ANSWERS_ARE_HELD,
     ),
 )
 
@@ -175,15 +175,15 @@ GUARDS = (
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_redis_commands_are_right_only_with_their_guard(guard, first_seed):
     def fails(seed):
-        verdicts = run_seed(seed, guard.plan, guard.tape, ladder=False).verdicts
+        verdicts = run_seed(seed, guard.plan, guard.schedule, ladder=False).verdicts
         return any(one.checker == guard.checker and not one.ok for one in verdicts)
 
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         seed = first_seed(fails)
-    result = run_seed(seed, guard.plan, guard.tape)
+    result = run_seed(seed, guard.plan, guard.schedule)
     assert result.ok, result.report()
-    assert result.exact.by_redis > (5 if guard.tape else guard.plan.operations)
+    assert result.exact.by_redis > (5 if guard.schedule else guard.plan.operations)
     assert not result.exact.undecided
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.server.node.server import open_node
-from dynamo_ray.storage.checksummed import read_sealed, write_sealed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
     DamagedIdentityError,
@@ -75,7 +75,9 @@ def test_directory_with_invalid_identity_file_is_refused(tmp_path: Path) -> None
             path = tmp_path / "n1" / "IDENTITY"
             good = path.read_bytes()
             disk = RealDisk(tmp_path / "n1")
-            write_sealed(disk, "IDENTITY", {**read_sealed(disk, "IDENTITY"), "format": 99})
+            write_checksummed(
+                disk, "IDENTITY", {**read_checksummed(disk, "IDENTITY"), "format": 99}
+            )
             disk.close()
             await refused(cluster, "n1", NewerFormatError, "newer release")
             path.write_bytes(good[:-2])

@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray.server import closer as subject
 from dynamo_ray.server.node.log_sync_watchdog import finalize_log
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.ended import ENDED, has_ended
+from dynamo_ray.storage.markers import ENDED, has_ended
 from dynamo_ray.storage.ownership import LOCK
 from tests.storage.stores import record, started
 

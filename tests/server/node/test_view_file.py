@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
-from dynamo_ray.storage.checksummed import seal_bytes
+from dynamo_ray.storage.checksummed import add_checksum
 
 MEMBER = Member(b"N" * 8, "n1")
 CONFIG = ClusterConfig(b"C" * 16, "carts", Settings(n=1, r=1, w=1, partitions=8), (MEMBER,))
@@ -63,10 +63,10 @@ def test_view_file_with_any_changed_byte_is_ignored(storage: NodeStorage, tmp_pa
 def test_invalid_view_is_ignored_even_if_its_checksum_matches(
     storage: NodeStorage, tmp_path: Path, rows: object
 ) -> None:
-    (tmp_path / "VIEW").write_bytes(seal_bytes(msgpack.packb(rows)))
+    (tmp_path / "VIEW").write_bytes(add_checksum(msgpack.packb(rows)))
     assert storage.recover_view(View()) == View()
     deep = b"\x91" * 100_000 + b"\xc0"
-    (tmp_path / "VIEW").write_bytes(seal_bytes(deep))
+    (tmp_path / "VIEW").write_bytes(add_checksum(deep))
     assert storage.recover_view(View()) == View()
     storage.close()
 

@@ -38,7 +38,7 @@ def history_of(plan: Plan, seed: int = 1) -> History:
     with Run(seed, plan, ()) as run:
         run.begin()
         run.work()
-        run.calm()
+        run.heal()
         assert all(verdict.ok for verdict in run.result().verdicts)
         return run.history
 
@@ -145,7 +145,7 @@ def a_stranger_keeps_a_copy(history: History) -> None:
     history.finals[key]["n9"] = next(iter(history.finals[key].values()))
 
 
-def the_calm_never_comes(history: History) -> None:
+def faults_never_heal(history: History) -> None:
     history.has_settled = False
 
 
@@ -180,7 +180,7 @@ VISITORS: tuple[tuple[Visitor, str], ...] = (
     (a_dot_is_used_twice, "unique_dots"),
     (an_owner_is_behind, "copies_equal"),
     (a_stranger_keeps_a_copy, "copies_equal"),
-    (the_calm_never_comes, "copies_equal"),
+    (faults_never_heal, "copies_equal"),
     (a_strict_read_finds_nothing, "reads_see_writes"),
     (an_expired_value_is_shown, "expired_hidden"),
     (something_was_seen, "no_breach"),

@@ -120,7 +120,7 @@ def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> No
 
 
 def test_a_cut_may_break_the_connection(pair: Pair) -> None:
-    pair.network.weather = LinkQuality(kept_by_cut=0.0)
+    pair.network.link_quality = LinkQuality(kept_by_cut=0.0)
     pair.network.cut("one", "other")
     pair.stream.write(b"lost")
     pair.network.heal("one", "other")

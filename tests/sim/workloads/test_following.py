@@ -65,7 +65,7 @@ def follow_under_load(run: FollowingRun) -> None:
     for key in written:
         owners = [run.cluster.node(name) for name in run.cluster.owners(key)]
         assert all(key in one.replica.maps[partition_of(key, PLAN.partitions)] for one in owners)
-    run.calm()
+    run.heal()
     result = run.result()
     assert result.ok, result.report()
 
@@ -95,7 +95,7 @@ def test_new_machine_gets_slots_while_a_disk_is_full():
         assert run.cluster.node("n4").replica.owned and not full.placement.under_way
         full.fill(False)
         assert run.cluster.run(30, run.has_followed)
-        run.calm()
+        run.heal()
         assert run.result().ok
 
 
@@ -316,7 +316,7 @@ def test_replacing_two_owners_of_a_partition_blocks_its_exact_keys(monkeypatch):
     with started(nodes=8, w=3) as run:
         run.after(1, lambda: owners_off(0, 1)(run))
         run.work()
-        run.calm()
+        run.heal()
         assert "exact keys are blocked" in run.result().report()
 
 

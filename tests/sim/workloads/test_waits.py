@@ -15,7 +15,7 @@ from dynamo_ray.sim.checkers.linearizable import Finding, Operation, check_histo
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.workloads.waits import run_waiting
 
-CALM = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
+NO_FAULTS = Plan(clients=1, operations=4, exact_clients=1, fault_count=0)
 
 
 @pytest.mark.parametrize("seed", [*range(3), 2000171, 2001600, 2002517, 2003009])
@@ -35,11 +35,11 @@ def test_waits_and_renewals_are_right_under_faults(seed):
 )
 def test_broken_waits_are_found(monkeypatch, where, name, broken, found):
     monkeypatch.setattr(where, name, broken)
-    assert any(found in text for text in run_waiting(1, CALM).wrong)
+    assert any(found in text for text in run_waiting(1, NO_FAULTS).wrong)
 
 
 def test_late_wake_up_is_found_in_a_run_with_slow_disks_and_frequent_snapshots(monkeypatch):
-    plan = replace(CALM, real_storage=True, append_us=20_000, sync_us=60_000)
+    plan = replace(NO_FAULTS, real_storage=True, append_us=20_000, sync_us=60_000)
     assert run_waiting(1, plan).ok
 
     def read_late(self, key, one):

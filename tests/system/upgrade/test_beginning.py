@@ -26,10 +26,10 @@ from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.earlier import EARLIER
 from dynamo_ray.storage.errors import NewerFormatError
 from dynamo_ray.storage.frames import BATCH, CLOSED, DELTAS, Frame, StoreId, scan
 from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.markers import EARLIER
 from tests.server.test_changing import balanced, join
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run

@@ -1,0 +1,138 @@
+"""Manages the marker files through which a node's next startup learns what happened before.
+
+UNSYNCED  An fsync of the log failed, so data may be in the page cache but not on disk. The OS
+          reports that only once. A node that finds this file doubts all its partitions (rule
+          proven-copies).
+ENDED     The node was killed, and its watchdog process then synced the log. Without this file, a
+          node that restarts after a reboot or on another machine has to doubt all its partitions.
+          It holds the incarnation and the log's length, and is valid while both are unchanged.
+VOTED     The node may have voted on exact keys. The file is created before the first vote, in the
+          data directory and in `exact/`. A node that finds either copy but no registers has lost
+          votes. It must not act as a new node, or it could contradict its Paxos promises.
+EARLIER   The node must write nothing that releases before 0.3 cannot read. The file is deleted
+          once all nodes run release 0.3 or later.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage.checksummed import read_checksummed, replace_file, write_checksummed
+from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.errors import StorageError, SyncFailedError, WriteFailedError
+
+UNSYNCED, ENDED, VOTED, EARLIER = "UNSYNCED", "ENDED", "VOTED", "EARLIER"
+REACHED = "REACHED"
+"""The file that records how far the log extends, so that recovery notices a missing tail."""
+FOLDER = "exact"
+"""The subfolder of a node's data directory that holds the store of exact keys."""
+SEGMENTS = "log-"  # not imported from log.py, which would load pyarrow into the watchdog
+TEXT = b"A release before 0.3 may open this directory again, until all nodes run a later one.\n"
+JOINED = b"The other nodes may run a release before 0.3; until all are known to run a later one.\n"
+
+
+def mark_unsynced(disk: Disk, error: Exception) -> None:
+    """Try to record a failed fsync in the marker file UNSYNCED, for the next startup to see."""
+    with suppress(StorageError):
+        disk.write(UNSYNCED, [str(error).encode()])
+    with suppress(StorageError):
+        if not disk.exists(UNSYNCED):
+            # A full disk may refuse a new file but still allow a rename. Losing REACHED is
+            # harmless, because its absence also makes the next startup doubt all partitions.
+            disk.rename(REACHED, UNSYNCED)
+        disk.sync_dir("")
+
+
+def sync_log(disk: Disk) -> dict[str, Any]:
+    """Fsync the log of a node that has exited, and return a dict that says where the log ends.
+
+    The dict has the node's incarnation, and the name and size of the last log segment. Raises
+    StorageError if the sync fails. A failed fsync is also recorded on disk for the next startup.
+    """
+    end = _log_end(disk)  # measure first, because later appends may miss the sync
+    try:
+        for name in _segments(disk):
+            disk.sync(name)
+        disk.sync_dir("")
+    except SyncFailedError as error:
+        mark_unsynced(disk, error)
+        raise
+    return end
+
+
+def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
+    """Record on disk that the log of an exited node is fully synced, for its next startup to see.
+
+    `synced` is the result of `sync_log`. Nothing is recorded if the node never replaced its
+    previous incarnation id, `earlier` (in hex). The caller must hold the directory's lock.
+    """
+    # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
+    # belongs to the earlier incarnation, because it may have been torn before this run.
+    if synced and synced == _log_end(disk) and synced["incarnation"] != earlier:
+        write_checksummed(disk, ENDED, synced)
+
+
+def has_ended(disk: Disk) -> bool:
+    """Return whether the node's whole log is known to have been synced after its last exit."""
+    with suppress(StorageError):
+        stored = read_checksummed(disk, ENDED)
+        return bool(stored) and stored == _log_end(disk)
+    return False
+
+
+def _segments(disk: Disk) -> list[str]:
+    return [name for name in disk.names("") if name.startswith(SEGMENTS)]
+
+
+def _log_end(disk: Disk) -> dict[str, Any]:
+    identity, segments = identities.load(disk), _segments(disk)
+    if identity is None or not identity.incarnation or not segments:
+        return {}
+    size = disk.size(segments[-1])
+    return {"incarnation": identity.incarnation.hex(), "segment": segments[-1], "bytes": size}
+
+
+def mark_voted(disk: Disk) -> None:
+    """Durably create the marker file VOTED, to record that the node may vote on exact keys."""
+    write_checksummed(disk, VOTED, {"format": 1})
+
+
+def has_voted(disk: Disk) -> bool:
+    return VOTED in disk.names("")
+
+
+def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
+    """Create the marker file EARLIER if the node may have to work with releases before 0.3.
+
+    While the marker exists, the node writes only data that those releases can read. `is_founder`
+    says whether the node is one of the cluster's first nodes. Call this before opening the store.
+    Raises WriteFailedError if not even an empty file can be created.
+    """
+    # Either an old release used the directory last, or a new node joins nodes that may run one.
+    is_used = disk.exists(identities.PATH)
+    if disk.exists(FOLDER) or (is_founder and not is_used):
+        return
+    try:
+        replace_file(disk, EARLIER, TEXT if is_used else JOINED)
+    except WriteFailedError:
+        if not is_legacy(disk):
+            disk.write(EARLIER, ())  # an empty file usually fits on a full disk
+            disk.sync_dir("")
+
+
+def is_legacy(disk: Disk) -> bool:
+    return disk.exists(EARLIER)
+
+
+def is_legacy_joiner(disk: Disk) -> bool:
+    """Return whether this new node joined a cluster that may still run releases before 0.3."""
+    with suppress(StorageError):
+        return disk.read(EARLIER) == JOINED
+    return False
+
+
+def clear_legacy(disk: Disk) -> None:
+    disk.remove(EARLIER)
+    disk.sync_dir("")  # if the file reappeared after a power loss, it would block voting
