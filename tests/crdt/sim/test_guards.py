@@ -123,15 +123,17 @@ GUARDS = (
         entries_are_named_by_their_own_put,
         NO_COMPACTIONS,
     ),
-    Guard("one-name", "a fold does not count reservations as seen", reservations_count_as_seen),
+    Guard(
+        "one-name", "a compaction does not count reservations as seen", reservations_count_as_seen
+    ),
     Guard(
         "lasting-removals",
-        "a fold forgets a writer id only after the key's clock was pruned",
+        "a compaction forgets a writer id only after the key's clock was pruned",
         writers_are_forgotten_at_once,
     ),
     Guard(
         "known-outcomes",
-        "a change of a shared value whose fold may have been applied is reported as unknown",
+        "a change of a shared value whose compaction may have been applied is reported as unknown",
         timeouts_of_compactions_are_reported_as_failures,
         replace(HOT, w=3, timeout_ms=300),
         "failures_invisible",
