@@ -183,8 +183,7 @@ typedef struct {
 
 extern PyTypeObject CoordinatorType;
 
-/* Return whether the caller may be a caller thread (loop/caller_thread.h), which must not call
- * Python. */
+/* Return whether this may run in a blocking caller's thread, which must not call Python. */
 static inline bool is_for_callers(const Coordinator *coord) {
     return coord->serving.server != NULL && coord->serving.server->has_callers;
 }
@@ -357,6 +356,5 @@ PyObject *coord_take_waiting(Coordinator *coord, PyObject *before);
 /* Answer a request that has no handle. Returns 1, 0 if Python must do it, or -1 on error. */
 int answer_inline(Coordinator *coord, Pending *req);
 
-/* Create the handle of a request that the inline server began, unless it has one. Returns false on
- * error. */
+/* Create the handle of a request that began inline, unless it has one. Returns false on error. */
 bool report_request(Coordinator *coord, Pending *req);

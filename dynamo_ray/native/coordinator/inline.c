@@ -104,8 +104,7 @@ static int start_request(Coordinator *coord, InlineConnection *conn, Slice paylo
         if (waiting != NULL) backlog_append(&coord->backlog, waiting);
         return waiting != NULL ? 1 : -1;
     }
-    /* A caller thread can neither borrow a connection nor report a request, so none may be left to
-     * it. */
+    /* Leave no request to a caller thread: it can neither borrow a socket nor report one. */
     if (conn->is_local) serving->must_report_all = true;
     if (!has_room) {
         serving->must_report_weighted = true;

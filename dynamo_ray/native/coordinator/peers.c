@@ -40,8 +40,7 @@ bool open_peer(Coordinator *coord, Peer *peer) {
 }
 
 bool flush_peers(Coordinator *coord) {
-    assert(coord->serving.server ==
-           NULL); /* Python must not use a connection during inline serving */
+    assert(coord->serving.server == NULL); /* Python must not use a borrowed connection */
     bool ok = true;
     for (size_t i = 0; i < coord->peer_count; i++) {
         Peer *peer = &coord->peers[i];

@@ -1,4 +1,4 @@
-/* Encrypts and decrypts the records of an established TLS connection (wire/ciphers.py).
+/* Encrypts and decrypts the records of an established TLS connection (wire/tls/ciphers.py).
  *
  * A `cipher` below is a native Cipher, which runs no Python and keeps the GIL, or a PythonCipher.
  * The functions set no exception: a failure ends the connection, as a socket error does. */

@@ -205,8 +205,7 @@ static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
-/* InlineConnection(server, connection, write=None, cipher=None): see BorrowedSocket for the last
- * two. */
+/* InlineConnection(server, connection, write=None, cipher=None): see BorrowedSocket. */
 static PyObject *conn_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     PyObject *server, *connection, *write = Py_None, *cipher = Py_None;
     if (!PyArg_ParseTuple(args, "O!O|OO", &InlineServerType, &server, &connection, &write, &cipher))

@@ -44,7 +44,7 @@ typedef struct InlineConnection {
 struct FastPath {
     PyTypeObject *type;
     /* Return whether a message, whose checksum is not verified yet, may be for the fast path. This
-     * only saves the slow path the cost of the inline server. Must not call Python. */
+     * only saves the slow path the cost of borrowing. Must not call Python. */
     bool (*wants)(InlineConnection *conn, Slice payload, uint64_t call, uint64_t kind);
     /* Borrow the member's state. Returns 1 if it was lent, 0 if not, and -1 on error. */
     int (*acquire)(InlineConnection *conn);
@@ -90,8 +90,7 @@ double system_monotonic(void);
 /* Read the inline server's monotonic clock. Returns false on error. */
 bool server_clock(const InlineServer *server, double *now);
 
-/* Borrow a connection's socket unless it is borrowed already. Returns 1, 0 if refused, or -1 on
- * error. */
+/* Borrow the socket unless it is borrowed already. Returns 1, 0 if refused, or -1 on error. */
 int borrow_conn(InlineConnection *conn);
 
 /* Borrow the state of a connection's fast path unless it is borrowed already. Returns the same. */
@@ -100,12 +99,10 @@ int acquire_path(InlineConnection *conn);
 /* Return whether the first frame of `chunk`, which may be incomplete, may be for the fast path. */
 bool is_wanted(InlineConnection *conn, Slice chunk);
 
-/* Pass input of a borrowed connection to its fast path. Returns the bytes handled, or -1 on
- * error. */
+/* Pass a borrowed socket's input to its fast path. Returns the bytes handled, or -1 on error. */
 Py_ssize_t serve_input(InlineConnection *conn, Slice chunk);
 
-/* Send on a borrowed connection. If bytes remain, inline serving must end. Returns false on
- * error. */
+/* Send on a borrowed socket. If bytes remain, inline serving must end. Returns false on error. */
 bool conn_send(InlineConnection *conn, Slice bytes);
 
 /* The following functions return false on error, after ending inline serving.

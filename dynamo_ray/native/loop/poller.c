@@ -15,8 +15,7 @@
 #include "loop/inline_server.h"
 
 enum { CHUNK_BYTES = 256 * 1024, MAX_EVENTS = 128, MAX_WAIT_MS = 3600 * 1000 };
-/* The inline server waits for the rest of a frame up to this size, which any default batch fits
- * into. */
+/* `wait` waits for the rest of a frame up to this size, which any default batch fits into. */
 enum { MAX_FRAME_BYTES = 4 << 20 };
 enum { EVENT_READ = 1, EVENT_WRITE = 2 }; /* as in Python's module `selectors` */
 
@@ -74,8 +73,7 @@ static bool handle_input(InlineConnection *conn, Slice input) {
     return rc == 1 || server_end(conn->server); /* that keeps the exception, and returns false */
 }
 
-/* Add `size` bytes that were read into a connection's incomplete frame, and handle it if it is
- * whole. */
+/* Add `size` bytes that were read into an incomplete frame, and handle it if it is whole. */
 static bool continue_frame(InlineConnection *conn, size_t size) {
     conn->input.size += size;
     if (conn->input.size < frame_size(conn->input.ptr)) return true;
@@ -86,8 +84,7 @@ static bool continue_frame(InlineConnection *conn, size_t size) {
     return ok;
 }
 
-/* Read from a connection. Returns 1 if done, 0 if the transport must read instead, and -1 on
- * error. */
+/* Read from a socket. Returns 1 if done, 0 if the transport must read instead, and -1 on error. */
 static int read_conn(Poller *poller, InlineConnection *conn, int fd) {
     const Buffer *frame = &conn->input;
     uint8_t *to = frame->size ? frame->ptr + frame->size : poller->chunk;

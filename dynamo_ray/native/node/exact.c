@@ -48,8 +48,7 @@ static PyObject *item_of(PyObject *dict, uint32_t partition, Slice key) {
     return item;
 }
 
-/* Return the partition's acceptor ids as borrowed bytes, or NULL if the node may not vote, or on
- * error. */
+/* Return the acceptor ids as borrowed bytes, or NULL if the node may not vote, or on error. */
 static PyObject *acceptor_ids_of(const ExactKeys *exact, uint32_t partition) {
     PyObject *number = PyLong_FromUnsignedLong(partition);
     PyObject *acceptor_ids = number == NULL ? NULL : PyDict_GetItemWithError(exact->voting, number);

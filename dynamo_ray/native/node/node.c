@@ -4,8 +4,7 @@
  *
  * The results are byte for byte those of the slow path (core/replica/replica.py), but no Python
  * object is created per message. The code works directly on the state machine's tables
- * (table/table.h) and dicts. A request that turns out to need the slow path leaves them
- * unchanged. */
+ * (table/table.h) and dicts. A request that needs the slow path leaves them unchanged. */
 #include "node/node.h"
 
 #include <structmember.h>

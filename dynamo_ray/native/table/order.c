@@ -212,7 +212,10 @@ size_t order_memory(const Table *table) {
     return table->run_count * sizeof(Run) + table->run_cap * sizeof(Run *);
 }
 
-bool order_update(Table *table, uint32_t limit) {
+/* Add new keys to the sorted index, spending about the time needed to sort `limit` keys (UINT32_MAX
+ * for no limit). If the index is missing or many keys are new, rebuild it completely. Returns false
+ * with an exception set if out of memory. */
+static bool order_update(Table *table, uint32_t limit) {
     uint32_t left = table->used - table->sorted_end, count = 0;
     if (left == 0 || limit == 0) return true;
     if (left > table->count / MERGE_COST) {

@@ -15,11 +15,6 @@ typedef struct Run {
     uint32_t count, idxs[RUN_CAP];
 } Run;
 
-/* Add new keys to the sorted index, spending about the time needed to sort `limit` keys (UINT32_MAX
- * for no limit). If the index is missing or many keys are new, rebuild it completely. Returns false
- * with an exception set if out of memory. */
-bool order_update(Table *table, uint32_t limit);
-
 /* Remove a key from the sorted index. Its block must still be in the table at `idx`. */
 void order_remove(Table *table, uint32_t idx);
 
