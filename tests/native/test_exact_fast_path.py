@@ -66,7 +66,7 @@ class Owner:
         self.now_ms += rng.choice((0, 1, 70))
         self.ballots += 1
         if event < 0.45:
-            self.exact.on_synced(1 << 60)
+            self.exact.on_synced(self.exact.registers._position)
         elif event < 0.5:
             self.exact.on_failed(cut_back=True)
         elif event < 0.51:
@@ -124,7 +124,7 @@ def test_owner_refuses_a_read_with_another_epoch() -> None:
 
 def test_owner_answers_no_quorum_read_while_it_transfers_its_replica() -> None:
     owner = Owner(random.Random(0))
-    owner.exact.on_synced(1 << 60)
+    owner.exact.on_synced(owner.exact.registers._position)
     owner.node.source.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
@@ -132,7 +132,7 @@ def test_owner_answers_no_quorum_read_while_it_transfers_its_replica() -> None:
 def test_owner_answers_no_quorum_read_after_losing_its_paxos_state() -> None:
     owner = Owner(random.Random(0))
     owner.exact.acceptor.stop_voting(range(RING.partitions))
-    owner.exact.on_synced(1 << 60)
+    owner.exact.on_synced(owner.exact.registers._position)
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
 

@@ -143,7 +143,7 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None
         request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
         handle, reading = SimpleNamespace(deadline=1e9), encode_read_reply(b"stamp", b"v", 1, 900)
         for _ in range(20_000):
-            owner.exact.on_synced(1 << 60)
+            owner.exact.on_synced(owner.exact.registers._position)
             owner.fast_path.begin(RING, NOW_MS, WALL_MS)
             taken["node"] += owner.fast_path.take(damaged(rng, fetch[HEADER_BYTES:]))
             owner.fast_path.end()
