@@ -82,7 +82,7 @@ class Puts:
 
 
 def _nothing(*_: Any) -> None:
-    """Do nothing. Patched over `MerkleForest.mark` to disable the marking of stale buckets."""
+    """Do nothing. Replaces `MerkleForest.on_changed` to disable the marking of stale buckets."""
 
 
 def hash_all(forest: MerkleForest, partition: int) -> None:
@@ -98,7 +98,7 @@ def upkeep(rounds: int) -> None:
         bare: list[float] = []
         for _ in range(rounds):
             marked.append(puts.took_us(count, batch))
-            with mock.patch.object(MerkleForest, "mark", _nothing):
+            with mock.patch.object(MerkleForest, "on_changed", _nothing):
                 bare.append(puts.took_us(count, batch))
             again.append(puts.took_us(count, batch))
         ratio = median(a / b for a, b in zip(marked, bare, strict=True))

@@ -138,10 +138,10 @@ def told(rounds: Sequence[Mapping[str, Window]]) -> list[str]:
 
 
 def _nothing(*_: Any) -> None:
-    """Do nothing. Patched over `MerkleForest.mark`, because a Mock would be too slow."""
+    """Do nothing. Replaces `MerkleForest.on_changed`, because a Mock would be too slow."""
 
 
-_unmarked = mock.patch.object(MerkleForest, "mark", _nothing)
+_unmarked = mock.patch.object(MerkleForest, "on_changed", _nothing)
 
 
 async def _answer(nodes: list[NodeServer], line: str) -> Any:
