@@ -33,7 +33,7 @@ from dynamo_ray.sim.checkers.history import History
 from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.workloads.exact import ExactHistory
-from tests.sim.test_guards import GUARDS
+from tests.sim.guards.test_coverage import GUARDS
 
 ROOT = Path(__file__).resolve().parents[1]
 DATA = "/var/lib/dynamo_ray"

@@ -273,7 +273,7 @@ class NodeActor(MemberActor):
             _in_background(introduce_members, self.config.name, self.name)
         durability = Durability[self.config.settings.durability]
         if durability.survives_process and not durability.survives_power:
-            earlier = server.storage.earlier_incarnation.hex()
+            earlier = server.storage.store.earlier_incarnation.hex()
             with suppress(OSError):
                 self.closer = await asyncio.to_thread(LogSyncWatchdog, self.data_dir, LOCK, earlier)
         return server

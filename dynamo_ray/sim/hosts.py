@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
-from dynamo_ray.sim.checkers.history import History
-from dynamo_ray.sim.checkers.witness import Witness, without_reaped
-from dynamo_ray.sim.network import REDIS_PORT
+from dynamo_ray.sim.checkers.history import History, RunConfig
+from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
+from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
-from dynamo_ray.sim.virtual.threads import KilledError
-from dynamo_ray.sim.virtual.world import EPOCH_S, Process
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.virtual.times import SECOND
+from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
 
 RESTART_S = 0.2
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
@@ -32,7 +31,7 @@ LEAVE_S = 2.0  # how long a removed node keeps running, so that others learn of 
 
 
 class Host:
-    def __init__(self, cluster: SimCluster, name: str) -> None:
+    def __init__(self, cluster: Hosts, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
         self.level: int = LATEST
@@ -60,7 +59,7 @@ class Host:
 
     def start(self) -> None:
         self.runs += 1
-        self.level = self.cluster.upgrade.installed
+        self.level = self.cluster.installed
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
         process.monotonic_offset_s, process.wall_offset_s = self.clock_s, self.skew_s
@@ -171,10 +170,23 @@ class CoordinatorHost(Host):
         await server.close()
 
 
+class NodeObserver(Protocol):
+    """What a host reports to the checker of its node (checkers/witness.py)."""
+
+    logged: dict[bytes, bytes]
+    synced: dict[bytes, bytes]
+
+    @property
+    def kept(self) -> dict[bytes, bytes]: ...
+    def on_owned(self, partitions: frozenset[int], /) -> None: ...
+    def on_stop(self, power_loss: bool, /) -> None: ...
+    def record_lost(self, states: dict[bytes, bytes], /) -> None: ...
+
+
 class NodeHost(Host):
     server: NodeServer | None
 
-    def __init__(self, cluster: SimCluster, member: Member, is_founder: bool) -> None:
+    def __init__(self, cluster: Hosts, member: Member, is_founder: bool) -> None:
         super().__init__(cluster, member.name)
         self.member, self.id = member, member.node
         self.is_founder = is_founder
@@ -190,7 +202,7 @@ class NodeHost(Host):
         self.is_damaged = self.lost_power = self.has_bad_sync = False
         """Flags for the disk faults that have occurred since the node last started."""
         self.was_full = False
-        self.witness = Witness(self)
+        self.witness: NodeObserver
 
     async def open(self) -> NodeServer:
         cluster = self.cluster
@@ -243,11 +255,11 @@ class NodeHost(Host):
             self.computer.disk.end_process()
 
     def on_view(self) -> None:
-        self.witness.ever_owned |= self.replica.owned
+        self.witness.on_owned(self.replica.owned)
         if self.id in self.placement.view.removals and not self.ended:
             self.ended = True
             if self.weight > 0:  # the node was not leaving, so it has not handed over its data
-                self.witness.record_lost(self.kept)
+                self.witness.record_lost(self.witness.kept)
             self.world.after(LEAVE_S, None, self.stop)
 
     def leave(self) -> None:
@@ -326,20 +338,6 @@ class NodeHost(Host):
         return {one: host for one, host in directory.items() if one in ids and host is not self}
 
     @property
-    def kept(self) -> dict[bytes, bytes]:
-        """The {key: state} map of the data that this node must not lose at its durability level."""
-        durability = self.cluster.durability
-        if not durability.survives_process:
-            return {key: state for of in self.replica.maps for key, state in of.items()}
-        if not durability.survives_power:
-            return self.witness.logged
-        # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
-        logged = self.witness.logged
-        synced = self.witness.synced
-        kept = {key: without_reaped(state, logged.get(key)) for key, state in synced.items()}
-        return {key: state for key, state in kept.items() if state is not None}
-
-    @property
     def is_active(self) -> bool:
         """True unless the node has been removed or replaced, whether or not it knows that yet."""
         return not self.ended and not self.is_zombie
@@ -369,7 +367,7 @@ class NodeHost(Host):
         if server is None or server.record is None:
             return True
         node = server.node
-        is_working = server._log.is_busy or bool(server._log.waiting) or node.reaper.is_busy
+        is_working = server.log.is_busy or bool(server.log.waiting) or node.reaper.is_busy
         return is_working or node.replica.has_corrections or not node.source.is_idle
 
     @property
@@ -378,3 +376,101 @@ class NodeHost(Host):
         if not self.has_record or self.is_busy or self.weight:
             return False
         return not (self.replica.owned or self.replica.hints or self.node.strays)
+
+
+class Hosts:
+    """All hosts of a simulated cluster, and the network, clocks and history that they share."""
+
+    def __init__(self, world: World, plan: Plan, network: WatchedNetwork) -> None:
+        self.world, self.plan = world, plan
+        self.computers: dict[str, Computer] = {}
+        self.network = network
+        self.settings = plan.settings()
+        self.durability = Durability[plan.durability]
+        keep_us = int(self.settings.times.remember_s * SECOND)
+        self.history = History(
+            RunConfig(plan.n, plan.r, plan.w, plan.durability, plan.skew_ms, keep_us)
+        )
+        self.on_event: Callable[[str, str], None] | None = None
+        self.first_view = View()
+        self.powered_off: set[str] = set()
+        """The members that cannot restart, because their machines are off."""
+        self.installed: int = plan.release
+        """The feature level of the release with which members start."""
+        rng = world.stream("ids")
+        self._clocks, self._points = world.stream("clocks"), world.stream("points")
+        self.secret = rng.randbytes(32)
+        count = plan.nodes + plan.newcomers
+        members = [self._member(i, rng.randbytes(8)) for i in range(count)]
+        founders = tuple(members[: plan.nodes])
+        self.config = ClusterConfig(rng.randbytes(16), "simulated", self.settings, founders)
+        for member in members:
+            self._add_computer(member.name)
+        all_nodes = [NodeHost(self, one, one in founders) for one in members]
+        self.nodes, self.newcomers = all_nodes[: plan.nodes], all_nodes[plan.nodes :]
+        self.directory = {host.id: host for host in all_nodes}
+        self.coordinators = [CoordinatorHost(self, f"c{i + 1}") for i in range(plan.coordinators)]
+        hosts: list[Host] = [*self.nodes, *self.coordinators]
+        self.members = {host.name: host for host in hosts}
+
+    def _member(self, i: int, node_id: bytes) -> Member:
+        zone = f"z{i % self.plan.zones}" if self.plan.zones > 1 else ""
+        machine = f"m{i + 1}" if self.plan.spread or self.plan.follows else ""
+        return Member(node_id, f"n{i + 1}", zone, machine=machine)
+
+    def _add_computer(self, name: str) -> None:
+        self.computers[name] = computer = Computer(self.world, name)
+        computer.call_s = self.plan.append_us / SECOND
+        computer.sync_s = self.plan.sync_us / SECOND
+
+    def draw_clocks(self) -> tuple[float, float]:
+        """Return a random uptime and a random wall-clock skew for a computer, both in seconds."""
+        rng, skew_ms = self._clocks, self.plan.skew_ms
+        up_s = BOOTED_S + rng.randrange(1_000_000) / 1000
+        return up_s, rng.randint(-skew_ms, skew_ms) / 1000
+
+    def view(self) -> View:
+        view = View()
+        for host in self.members.values():
+            if host.is_serving:
+                view = merge_views(view, host.server.view)
+        return view
+
+    def spread_view(self) -> None:
+        view = self.view()
+        for host in self.members.values():
+            if host.is_serving:
+                host.learn(view)
+
+    @property
+    def now_us(self) -> int:
+        return int(self.world.now * SECOND)
+
+    def current_host(self) -> Host:
+        process = self.world.current
+        assert process is not None, "this method must be called from a simulated process"
+        return self.members[process.host]
+
+    def current_level(self) -> int:
+        """Return the feature level of the current process. Clients always have the latest level."""
+        process = self.world.current
+        host = None if process is None else self.members.get(process.host)
+        return LATEST if host is None else host.level
+
+    def lost_votes(self) -> set[int]:
+        return {partition for partition, n in self._recovering().items() if n > self.plan.n // 2}
+
+    def _recovering(self) -> Counter[int]:
+        remaining = [node.node.exact for node in self.nodes if node.is_serving and not node.ended]
+        acceptors = [owner.acceptor for owner in remaining if owner is not None]
+        return Counter(one for acceptor in acceptors for one in acceptor.without_votes)
+
+    def fire_event(self, host: str, event: str) -> None:
+        """Report an event at `host`, so that faults scheduled for that event are triggered."""
+        if self.on_event is None:
+            return
+        # Trigger them either right after the current callback, or after its replies are sent.
+        if self._points.random() < 0.5:
+            self.world.next(self.on_event, host, event)
+        else:
+            self.world.next(self.world.soon, None, self.on_event, host, event)

@@ -13,7 +13,7 @@ from dynamo_ray.core.messages import kinds
 from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessageError, from_fields
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.server.coordinator import add_ons  # noqa: F401 (registers their messages)
-from dynamo_ray.server.node.server import _NODE_KINDS
+from dynamo_ray.server.node.requests import NODE_KINDS
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Address, LinkQuality, Network, Stream
 from dynamo_ray.sim.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
@@ -21,7 +21,7 @@ from dynamo_ray.wire.frames import PING, FrameReader
 
 REDIS_PORT = 6379  # its traffic is not made of frames
 # The number of header fields in a request: its expiry and, in requests to nodes, the epoch.
-HEADER_FIELDS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
+HEADER_FIELDS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(NODE_KINDS, 2)
 NAMES = {kind: cls.__name__ for kind, cls in _BY_KIND.items()}
 NAMES |= {kinds.NEWS: "News", kinds.HEARD: "Heard", kinds.DIGESTS: "Digests", kinds.KNOWN: "Known"}
 # A frame header, then the msgpack array [call, PING, a clock reading of 32 bits].

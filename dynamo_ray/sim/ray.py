@@ -178,7 +178,7 @@ class SimRay:
                 if not node.ended and (not node.up or self.reaches(node.member.machine)):
                     node.ended = True
                     if node.has_started and node.is_zombie:
-                        node.witness.record_lost(node.kept)
+                        node.witness.record_lost(node.witness.kept)
                     if node.up:
                         node.stop()
             case SetWeight(name, weight) if (node := cluster.node(name)) in answering:
@@ -196,7 +196,7 @@ class SimRay:
                 host.violation("following", f"{host.name} was ended in two different ways")
             if host and replacement and host.is_active:
                 host.is_zombie = True
-                host.witness.record_lost(host.kept)
+                host.witness.record_lost(host.witness.kept)
 
 
 def _machine(host: Host) -> str:

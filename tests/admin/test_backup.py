@@ -26,6 +26,7 @@ from dynamo_ray.errors import (
     UnavailableError,
 )
 from dynamo_ray.process import runtime
+from dynamo_ray.server.node.requests import check_envelope
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
 from tests.support.loopback import Loopback, run
@@ -238,14 +239,13 @@ def test_restore_retries_only_temporary_refusals(
             await client.put("k", b"v", w=3)
             where = await back_up(cluster, tmp_path / "backups")
             refusals = [Refused(code, "not now") for code in (Code.OVERLOADED, Code.NOT_READY)]
-            server = cluster.nodes["n1"]
-            original = server._check_envelope
+            original = check_envelope
 
             def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
                 now = kind == Merge.KIND and refusals
                 return refusals.pop() if now else original(connection, kind, fields)
 
-            monkeypatch.setattr(server, "_check_envelope", judge)
+            monkeypatch.setattr("dynamo_ray.server.node.server.check_envelope", judge)
             assert await restored(cluster, where) == RestoreResult(1, []) and not refusals
             refusals.append(Refused(Code.OTHER_EPOCH, "another ring"))
             assert await restored(cluster, where) == RestoreResult(1, []) and not refusals

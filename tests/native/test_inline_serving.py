@@ -131,8 +131,8 @@ def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeyp
             for name, node in cluster.nodes.items():
                 size = sum(len(key) + len(state) for key, state in held[name].items())
                 assert node.status()["bytes"] == size
-                await until(lambda node=node: not node.wants_sync)
-                assert node.storage._store._ready._synced == node.storage._store.position
+                await until(lambda node=node: not node.log.wants_sync)
+                assert node.storage.store._ready._synced == node.storage.store.position
             await cluster.kill_all()
             await cluster.start_all()
             assert {name: states_of(node) for name, node in cluster.nodes.items()} == held
@@ -147,7 +147,7 @@ def test_c_code_writes_the_same_log_as_python(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer, rng = await Peer.of(cluster), random.Random(1)
-            log = peer.node.storage._store._ready
+            log = peer.node.storage.store._ready
             file, size, position = tmp_path / "n1" / log._path, log._size, log.position
             with counting(monkeypatch, Log, "append") as appends:
                 keys = [b"%d" % rng.randrange(30) for _ in range(200)]
@@ -168,7 +168,7 @@ def test_put_that_the_log_takes_only_partly_is_refused_and_leaves_no_trace(tmp_p
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)
             (state,) = (await peer.mint(b"key", b"kept")).states
-            file = tmp_path / "n1" / peer.node.storage._store._ready._path
+            file = tmp_path / "n1" / peer.node.storage.store._ready._path
             size = file.stat().st_size
             with file_size_limit(size + 100):
                 refused = await peer.mint(b"key", b"lost")
@@ -227,7 +227,7 @@ def test_c_code_returns_to_python_when_the_node_reaches_a_limit(tmp_path, monkey
             await asyncio.sleep(0.05)
             monkeypatch.setattr(node, "on_tick", lambda: None)
             if limit == "segment":
-                node.storage._store._ready._segment_bytes = SEGMENT_BYTES + 1
+                node.storage.store._ready._segment_bytes = SEGMENT_BYTES + 1
             elif limit == "put ids":
                 node.node.replica.puts.limit(4)
             else:
@@ -382,7 +382,7 @@ def test_append_that_is_repeated_after_a_torn_frame_is_recovered(tmp_path, monke
     async def scenario():
         async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
             peer = await Peer.of(cluster)
-            file = tmp_path / "n1" / peer.node.storage._store._ready._path
+            file = tmp_path / "n1" / peer.node.storage.store._ready._path
             with ExitStack() as full:
                 full.enter_context(file_size_limit(file.stat().st_size + 100))
                 take_back = Log.take_back

@@ -25,7 +25,7 @@ from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of
 from dynamo_ray.native import compiled_node, module, new_map
-from dynamo_ray.server.node.storage import size_of
+from dynamo_ray.server.node.durable_log import size_of
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH, DELTAS
 from dynamo_ray.storage.frames import frame as frame_of_log

@@ -291,15 +291,15 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
             )
             await cluster.kill_node("n2")
             monkeypatch.setattr(Rebuild, "on_tick", lambda *args: [])
-            source, run_prepared, waiting = Source(), replacement._log.run_prepared, []
+            source, run_prepared, waiting = Source(), replacement.log.run_prepared, []
 
             async def late(*acts: Any) -> Any:
                 waiting.append(None)
                 if len(waiting) == 1:  # delay the promise until the doubt is on disk
-                    await until(lambda: slot // 3 in replacement.storage._store.doubted, 10)
+                    await until(lambda: slot // 3 in replacement.storage.store.doubted, 10)
                 return await run_prepared(*acts)
 
-            monkeypatch.setattr(replacement._log, "run_prepared", late)
+            monkeypatch.setattr(replacement.log, "run_prepared", late)
             (offered,) = replacement.node.target.on_offer(
                 "", Offer(slot // 3, slot, 1), monotonic_ms()
             )

@@ -12,6 +12,7 @@ import pytest
 
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.server.node import log_driver
 from dynamo_ray.server.node import server as node_module
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.storage.disk import RealDisk
@@ -100,7 +101,7 @@ def test_stopping_node_answers_and_persists_accepted_puts(
     begins_segment: bool,
 ) -> None:
     """The stop is tested both during an append that starts a log segment and during a later one."""
-    monkeypatch.setattr(node_module, "INLINE_BYTES", 0)  # run every append in the log thread
+    monkeypatch.setattr(log_driver, "INLINE_BYTES", 0)  # run every append in the log thread
 
     async def story() -> None:
         async with Loopback(tmp_path, 1, 1, alone(durability)) as cluster:
@@ -108,7 +109,7 @@ def test_stopping_node_answers_and_persists_accepted_puts(
             node = cluster.nodes["n1"]
             if not begins_segment:
                 await client.put("before", b"v")
-                await until(lambda: not node.storage.starts_segment)
+                await until(lambda: not node.storage.store.starts_segment)
             puts = await begun(cluster, disk)
             again = await stopped(cluster, disk)
             await asyncio.gather(*puts)
@@ -124,7 +125,7 @@ def test_stopping_node_loses_no_put_if_each_append_begins_a_segment(
 ) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, 1, 1, alone("written")) as cluster:
-            cluster.nodes["n1"].storage._store._ready._segment_bytes = 1
+            cluster.nodes["n1"].storage.store._ready._segment_bytes = 1
             puts = await begun(cluster, disk)
             again = await stopped(cluster, disk)
             await asyncio.gather(*puts)

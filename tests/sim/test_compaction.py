@@ -37,7 +37,7 @@ def entries(host) -> int:
 
 
 def level(host) -> int:
-    return identity.load(host.last.storage._store._disk).level
+    return identity.load(host.last.storage.store._disk).level
 
 
 def test_memory_follows_the_live_keys_while_a_node_is_down() -> None:
@@ -106,7 +106,7 @@ def test_nothing_is_compacted_while_a_node_runs_an_earlier_release() -> None:
         first, second, third = run.cluster.nodes
         run.world.run(1)
         third.stop()
-        run.cluster.upgrade.installed = Level.CUTOFFS
+        run.cluster.installed = Level.CUTOFFS
         for host in (first, second):
             host.stop()
             host.start()

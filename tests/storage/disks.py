@@ -1,21 +1,16 @@
-"""An in-memory disk for storage tests that loses whatever a real disk may lose.
+"""The simulator's disk, with crash points and power losses that a test chooses instead of a seed.
 
-It keeps two copies of each file and directory entry: the current one and the durable one. A test
-can crash it at the k-th change, fill it, or make truncate and fsync fail. The test can then get the
-disk as it would be after a process kill or a power loss.
+A test can crash it at the k-th change, and then get a copy of the disk as it would be after a
+process kill, or after each kind of power loss.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from random import Random
 
-from dynamo_ray.storage.errors import (
-    DirectoryInUseError,
-    MissingFileError,
-    SyncFailedError,
-    WriteFailedError,
-)
+from dynamo_ray.sim.virtual.disk import File, SimulatedDisk, apply_changes
+from dynamo_ray.storage.errors import SyncFailedError, WriteFailedError
 
 BYTES_LEFT = ("synced", "written", "half", "zeros", "garbage")
 NAMES_LEFT = ("synced", "written", "newest", "even", "odd")
@@ -26,50 +21,26 @@ class Stopped(BaseException):
     """Raised by the disk to simulate that the process was killed during a disk operation."""
 
 
-@dataclass(eq=False)
-class File:
-    """An in-memory file, with its current content and its content at the last fsync."""
-
-    content: bytearray = field(default_factory=bytearray)
-    durable: bytes = b""
-
-    def left(self, how: str) -> bytes:
-        """Return the file's content after a power loss of the kind `how` (see BYTES_LEFT)."""
-        kept, content = len(self.durable), bytes(self.content)
-        if how == "synced":
-            return self.durable
-        if how == "written" or not content.startswith(self.durable):
-            return content
-        if how == "half":
-            return content[: (kept + len(content)) // 2]
-        size = len(content) - kept
-        return self.durable + (bytes(size) if how == "zeros" else GARBAGE[:size])
+def content_left(file: File, how: str) -> bytes:
+    """Return the file's content after a power loss of the kind `how` (see BYTES_LEFT)."""
+    kept, content = len(file.durable), bytes(file.content)
+    if how == "synced":
+        return file.durable
+    if how == "written" or not content.startswith(file.durable):
+        return content
+    if how == "half":
+        return content[: (kept + len(content)) // 2]
+    size = len(content) - kept
+    return file.durable + (bytes(size) if how == "zeros" else GARBAGE[:size])
 
 
-class Gone:
-    """Marks a path as removed in a directory change that is not yet synced."""
-
-
-GONE = Gone()
-
-
-class MemoryDisk:
-    """An in-memory implementation of `storage.disk.Disk`, with attributes that inject faults."""
-
-    atomic_writes = False
-
+class MemoryDisk(SimulatedDisk):
     def __init__(self, name: str = "memory") -> None:
-        self.name = name
-        self.now: dict[str, File | None] = {}  # None: a directory
-        self.durable: dict[str, File | None] = {}
-        self.pending: list[dict[str, File | Gone | None]] = []  # unsynced directory changes
+        super().__init__(name, Random(0))
         self.changes = 0
         self.stop_at = -1
-        self.room: int | None = None
         self.takes_names = True
-        self.refuses_to_cut = False
         self.refuses_to_sync = False
-        self.locked = False
         self.calls: list[str] = []
 
     # ---- the disk after a crash
@@ -78,7 +49,7 @@ class MemoryDisk:
         """Return a copy of the disk as it would be after a process kill, which loses no data."""
         left = MemoryDisk(self.name)
         for path, file in self.now.items():
-            left.now[path] = file and File(bytearray(file.content), file.durable)
+            left.now[path] = file and File(file.content, file.durable)
         left.durable = dict(left.now)
         return left
 
@@ -97,126 +68,70 @@ class MemoryDisk:
         }
         found = dict(self.durable)
         for change in self.pending[parts[names]]:
-            _apply(found, change)
+            apply_changes(found, change)
         left = MemoryDisk(self.name)
         for path, file in found.items():
             if path.rpartition("/")[0] in ("", *found):
-                kept = file and file.left(how)
-                left.now[path] = None if kept is None else File(bytearray(kept), kept)
+                kept = file and content_left(file, how)
+                left.now[path] = None if kept is None else File(kept, kept)
         left.durable = dict(left.now)
         return left
 
     def contents(self) -> dict[str, bytes]:
         return {path: bytes(file.content) for path, file in self.now.items() if file}
 
-    # ---- the Disk interface
-
-    def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        content = self._file(path).content
-        return bytes(content[start : None if size is None else start + size])
-
-    def size(self, path: str) -> int:
-        return len(self._file(path).content)
-
-    def exists(self, path: str) -> bool:
-        return path in self.now
-
-    def names(self, path: str) -> list[str]:
-        return sorted(one.rpartition("/")[2] for one in self.now if one.rpartition("/")[0] == path)
+    # ---- changes, each of which is a crash point
 
     def make_dir(self, path: str) -> None:
         self._count("make_dir", path)
-        if path not in self.now:
-            self._change({path: None})
+        super().make_dir(path)
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         stops = self._stops("write", path)
-        parent = path.rpartition("/")[0]
-        if parent and parent not in self.now:
+        if (parent := path.rpartition("/")[0]) and parent not in self.now:
             raise WriteFailedError(path, 0, "no such directory")
-        file = self.now.get(path)
-        if file is None:
-            if not self.takes_names:
-                raise WriteFailedError(path, 0, "no space left on device")
-            file = File()
-            self._change({path: file})
-        file.content = bytearray()
+        super().write(path, ())
         for part in parts:
-            self._add(path, file, part, stops)
+            self._add(path, part, stops)
 
     def append(self, path: str, content: bytes) -> None:
-        stops = self._stops("append", path)
-        self._add(path, self._file(path), content, stops)
+        self._add(path, content, self._stops("append", path))
 
     def truncate(self, path: str, size: int) -> None:
         self._count("truncate", path)
-        if self.refuses_to_cut:
-            raise WriteFailedError(path, 0, "input/output error")
-        file = self._file(path)
-        if self.room is not None:
-            self.room += len(file.content) - size
-        del file.content[size:]
+        super().truncate(path, size)
 
     def sync(self, path: str) -> None:
         self._count("sync", path)
-        if self.refuses_to_sync:
-            raise SyncFailedError(path, "input/output error")
-        file = self._file(path)
-        file.durable = bytes(file.content)
+        super().sync(path)
 
     def sync_dir(self, path: str) -> None:
+        """Make only this directory's changes durable, which is all that POSIX promises."""
         self._count("sync_dir", path)
-        if self.refuses_to_sync:
-            raise SyncFailedError(path, "input/output error")
-        here = [one for one in self.pending if next(iter(one)).rpartition("/")[0] == path]
-        for change in here:
-            _apply(self.durable, change)
+        for change in [one for one in self.pending if one[-1][1].rpartition("/")[0] == path]:
+            apply_changes(self.durable, change)
             self.pending.remove(change)
 
     def rename(self, before: str, after: str) -> None:
         self._count("rename", after)
-        self._change({after: self._file(before), before: GONE})
+        self._file(before)  # raises if it is missing
+        super().rename(before, after)
 
     def remove(self, path: str) -> None:
         self._count("remove", path)
         assert not self.names(path) or not path, f"{path} is not empty"
-        if path in self.now:
-            file = self.now[path]
-            if self.room is not None and file is not None:
-                self.room += len(file.content)
-            self._change({path: GONE})
+        super().remove(path)
 
-    def lock(self, path: str) -> None:
-        if self.locked:
-            raise DirectoryInUseError(f"{self.name} is in use")
-        self.locked = True
+    def _create(self, path: str, file: File | None) -> None:
+        if file is not None and not self.takes_names:
+            raise WriteFailedError(path, 0, "No space left on device")
+        self._change([("link", path, file)])
 
-    def close(self) -> None:
-        self.locked = False
-
-    # ---- helpers
-
-    def _file(self, path: str) -> File:
-        file = self.now.get(path)
-        if file is None:
-            raise MissingFileError(path)
-        return file
-
-    def _change(self, change: dict[str, File | Gone | None]) -> None:
-        _apply(self.now, change)
-        self.pending.append(change)
-
-    def _add(self, path: str, file: File, part: bytes, stops: bool) -> None:
+    def _add(self, path: str, part: bytes, stops: bool) -> None:
         if stops:
-            file.content += part[: len(part) // 2]
+            self._file(path).content += part[: len(part) // 2]
             raise Stopped
-        if self.room is not None and len(part) > self.room:
-            taken, self.room = self.room, 0
-            file.content += part[:taken]
-            raise WriteFailedError(path, taken, "no space left on device")
-        if self.room is not None:
-            self.room -= len(part)
-        file.content += part
+        super().append(path, part)
 
     def _stops(self, call: str, path: str) -> bool:
         if self.stop_at == 0:
@@ -229,11 +144,5 @@ class MemoryDisk:
     def _count(self, call: str, path: str) -> None:
         if self._stops(call, path):
             raise Stopped
-
-
-def _apply(names: dict[str, File | None], change: dict[str, File | Gone | None]) -> None:
-    for path, what in change.items():
-        if isinstance(what, Gone):
-            names.pop(path, None)
-        else:
-            names[path] = what
+        if self.refuses_to_sync and call in ("sync", "sync_dir"):
+            raise SyncFailedError(path, "input/output error")

@@ -46,7 +46,7 @@ class FillingDisk(MemoryDisk):
 
     def _stops(self, call: str, path: str) -> bool:
         if self.changes + 1 == self.full_at:
-            self.room, self.refuses_to_cut = self.room_then, self.how == "jams"
+            self.room, self.truncate_fails = self.room_then, self.how == "jams"
         elif self.how == "briefly" and self.changes + 1 == self.full_at + BRIEFLY_FULL_CHANGES:
             self.room = None
         return super()._stops(call, path)

@@ -156,13 +156,13 @@ def test_log_segment_is_abandoned_if_it_cannot_be_truncated() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
-    disk.room, disk.refuses_to_cut = 100, True
+    disk.room, disk.truncate_fails = 100, True
     with pytest.raises(AppendFailedError, match="parts may have been written") as failed:
         store.append([record(1)])
     assert not failed.value.cut_back
     torn = looked_at(disk.killed())
     assert held(torn) == replayed([record(0)]) and torn.torn_bytes == 100
-    disk.room, disk.refuses_to_cut = None, False
+    disk.room, disk.truncate_fails = None, False
     store.append([record(2)])
     assert list_segments(disk) == [1, 2]
     found = looked_at(disk.killed())
@@ -185,12 +185,12 @@ def test_frame_of_a_failed_append_is_void_after_the_next_append() -> None:
     disk = WritesThenFailsDisk()
     store = started(disk)
     store.append([record(0)])
-    disk.fails = disk.refuses_to_cut = True
+    disk.fails = disk.truncate_fails = True
     with pytest.raises(AppendFailedError) as failed:
         store.append([record(1)])
     assert not failed.value.cut_back, "the record may still be recovered after a crash"
     assert held(looked_at(disk.killed())) == replayed([record(0), record(1)])
-    disk.fails = disk.refuses_to_cut = False
+    disk.fails = disk.truncate_fails = False
     assert store.append([record(2)]) == 2
     found = looked_at(disk.killed())
     assert held(found) == replayed([record(0), record(2)]), "the failed append was recovered"

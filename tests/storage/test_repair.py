@@ -233,7 +233,7 @@ def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append(OLD)
-    disk.room, disk.refuses_to_cut = 100, True
+    disk.room, disk.truncate_fails = 100, True
     with pytest.raises(AppendFailedError):
         store.append(NEW[0])
     disk.room = None

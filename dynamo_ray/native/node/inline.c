@@ -1,7 +1,7 @@
 /* A storage node's part of inline serving (loop/inline_server.h): logs each chunk's changes, then
  * sends its replies.
  *
- * This follows `NodeServer.on_fast_path`. If a batch cannot be answered at once, it stays open,
+ * This follows `NodeFastPath._log_and_reply`. If a batch cannot be answered at once, it stays open,
  * inline serving ends, and that method continues with it. */
 #include <unistd.h>
 

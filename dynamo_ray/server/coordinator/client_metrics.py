@@ -7,10 +7,10 @@ counted, so a request that the client retries is counted once per attempt.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
@@ -18,9 +18,6 @@ from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.coordinator.fast_path import CoordinatorFastPath
 
 OK, DEGRADED, CONFLICT = "ok", "degraded", "conflict"
 REFUSED, FAILED, UNKNOWN, INVALID = "refused", "failed", "unknown", "invalid"
@@ -46,6 +43,12 @@ KEYS = "keys"  # one page of a key listing counts once, however many keys it has
 OPERATIONS = {ClientGet.KIND: "get", ClientPut.KIND: "put", ClientExact.KIND: _EXACT[Kind.GET]}
 """The `op` label of each kind of request that the fast path serves."""
 _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
+
+
+class FastPathCounts(Protocol):
+    @property
+    def deletes(self) -> int: ...
+    def stats(self) -> Sequence[tuple[int, Any]]: ...
 
 
 class ClientMetrics:
@@ -88,10 +91,10 @@ class ClientMetrics:
         self._outcomes[op, OK] -= key_count
         self._outcomes[op, _outcome(op, Code.TOO_LONG)] += key_count
 
-    def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
+    def metrics(self, fast_path: FastPathCounts | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)
-        ends.update({(op, OK): keys for op, keys in fast_path_keys(front).items() if keys})
-        fast = front.stats() if front else ()
+        ends.update({(op, OK): keys for op, keys in fast_path_keys(fast_path).items() if keys})
+        fast = fast_path.stats() if fast_path else ()
         for op, (_, row) in zip(OPERATIONS.values(), fast, strict=False):
             took[op] = took.get(op, Histogram()) + Histogram(*row)
         rows = dict.fromkeys(
@@ -103,13 +106,15 @@ class ClientMetrics:
         }
 
 
-def fast_path_keys(front: CoordinatorFastPath | None) -> dict[str, int]:
+def fast_path_keys(fast_path: FastPathCounts | None) -> dict[str, int]:
     """Return the number of keys that the fast path has answered, for each `op` label."""
     keys = dict.fromkeys((*_BASE_OPS, *OPERATIONS.values()), 0)
-    if front is not None:
-        keys.update(zip(OPERATIONS.values(), (count for count, _ in front.stats()), strict=True))
-        keys["put"] -= front.deletes
-        keys["delete"] = front.deletes
+    if fast_path is not None:
+        keys.update(
+            zip(OPERATIONS.values(), (count for count, _ in fast_path.stats()), strict=True)
+        )
+        keys["put"] -= fast_path.deletes
+        keys["delete"] = fast_path.deletes
     return keys
 
 

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from dynamo_ray.core.coordination import coordinator as coordination
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
-from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT
+from dynamo_ray.core.coordination.exact_requests import MIN_TICKS_TO_WAIT, ExactRequests
 from dynamo_ray.core.coordination.fallback_to_python import (
     Allowance,
     FastPathRequest,
@@ -43,15 +44,15 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
-from dynamo_ray.server.coordinator.client_metrics import OPERATIONS
+from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics
+from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
-from dynamo_ray.server.member import wall_ms
+from dynamo_ray.server.member import Member, wall_ms
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.tick_alignment import until_next_tick
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Coordinator, InlineConnection
-    from dynamo_ray.server.coordinator.server import CoordinatorServer
     from dynamo_ray.wire.connections import Connection
     from dynamo_ray.wire.event_loop import InlineLoop
 
@@ -69,8 +70,23 @@ RESTART_S = 0.002  # the time between attempts to restart a backlog that is not 
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 
 
+class SlowPath(Member):
+    """The parts of a coordinator's server to which the fast path reports and hands requests."""
+
+    coordinator: coordination.Coordinator
+    exact_requests: ExactRequests
+    ordinary: EffectRunner
+    exact: EffectRunner
+    answers: ClientMetrics
+    requests = 0
+    leaving = allows_absolute_ttl = False
+
+    def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
+        raise NotImplementedError
+
+
 class CoordinatorFastPath:
-    def __init__(self, server: CoordinatorServer, compiled: Coordinator) -> None:
+    def __init__(self, server: SlowPath, compiled: Coordinator) -> None:
         self._server = server
         self._compiled = compiled
         self._indexes: dict[bytes, int] = {}
@@ -387,7 +403,7 @@ class ClientFrames:
         self,
         fast_path: CoordinatorFastPath,
         compiled: Coordinator,
-        server: CoordinatorServer,
+        server: SlowPath,
         connection: Connection,
     ) -> None:
         self.take = partial(compiled.submit_payload, self._admit)
@@ -468,6 +484,6 @@ def _unpack(payload: bytes | None) -> Any:
     return from_fields(kind, fields)
 
 
-def fast_path_for(server: CoordinatorServer) -> CoordinatorFastPath | None:
+def fast_path_for(server: SlowPath) -> CoordinatorFastPath | None:
     compiled = compiled_coordinator(server.coordinator.routing)
     return None if compiled is None else CoordinatorFastPath(server, compiled)

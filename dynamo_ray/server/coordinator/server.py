@@ -57,12 +57,12 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.add_ons import add_ons_of
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
 from dynamo_ray.server.coordinator.effects import EffectRunner
-from dynamo_ray.server.coordinator.fast_path import ClientFrames, fast_path_for
+from dynamo_ray.server.coordinator.fast_path import ClientFrames, SlowPath, fast_path_for
 from dynamo_ray.server.coordinator.range_requests import RangeRequests
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
-from dynamo_ray.server.member import Member, reply_to, wall_ms
+from dynamo_ray.server.member import reply_to, wall_ms
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
@@ -73,7 +73,7 @@ MIXED_SETTINGS = "members run with different settings; if a change was interrupt
 SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
 
 
-class CoordinatorServer(Member):
+class CoordinatorServer(SlowPath):
     def __init__(self, config: ClusterConfig, secrets: list[bytes], me: bytes, view: View) -> None:
         super().__init__(config, secrets, me, view)
         settings, contexts = config.settings, ContextKeys(config.cluster_id, secrets)
@@ -91,11 +91,9 @@ class CoordinatorServer(Member):
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
         self.watches = WatchRunner(self)
-        self.requests = 0
         self.answers = ClientMetrics()
-        self.leaving = False
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
-        self._nodes_watch = self.allows_absolute_ttl = False
+        self._nodes_watch = False
         self._fast_path = fast_path_for(self)
         self._check_level()
 
@@ -168,7 +166,7 @@ class CoordinatorServer(Member):
             if fast_path.submit(message, deadline, answer, client, now):
                 return
         if isinstance(message, ClientTraced):
-            ask_traced(self, message, expires, answer, client)
+            ask_traced(self, self.answers, self.start, message, expires, answer, client)
             return
         answer = self.answers.instrument(message, now, answer)
         if isinstance(message, ClientRange):

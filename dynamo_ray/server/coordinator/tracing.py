@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.coordination.steps import HOLD_S, TraceRecorder
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -23,16 +23,17 @@ from dynamo_ray.core.messages.messages import (
     Traced,
 )
 from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.client_metrics import ClientMetrics
+from dynamo_ray.server.member import Member
 from dynamo_ray.wire.options import ignore
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.coordinator.server import CoordinatorServer
 
 KINDS = frozenset({ClientPut.KIND, ClientGet.KIND, ClientExact.KIND})
 
 
 def ask_traced(
-    server: CoordinatorServer,
+    server: Member,
+    metrics: ClientMetrics,
+    start: Callable[..., None],
     traced: ClientTraced,
     expires: float,
     answer: Callable[[Any], None],
@@ -49,15 +50,15 @@ def ask_traced(
         return
     now = runtime.monotonic()
     steps = TraceRecorder(now)
-    count = server.answers.instrument(message, now, ignore)
+    count = metrics.instrument(message, now, ignore)
     to = _DelayedReply(server, steps, expires, count, answer)
-    server.start(message, expires, to, client, steps)
+    start(message, expires, to, client, steps)
 
 
 class _DelayedReply:
     def __init__(
         self,
-        server: CoordinatorServer,
+        server: Member,
         steps: TraceRecorder,
         expires: float,
         count: Callable[[Any], None],

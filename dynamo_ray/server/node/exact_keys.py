@@ -11,56 +11,52 @@ If that file exists at startup but the registers do not, the node knows that it 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
-from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.census import Census, scan_registers
 from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
-from dynamo_ray.server.member import monotonic_ms, wall_ms
+from dynamo_ray.server.member import Member, monotonic_ms, wall_ms
+from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.storage.errors import StorageError
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.node.server import NodeServer
 
 _log = logging.getLogger("dynamo_ray.server")
 
 
 class ExactKeyDriver:
-    def __init__(self, server: NodeServer, registers: RegisterStore) -> None:
-        self._server = server
+    def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
+        self._member, self._log = member, log
         self._registers = registers
         self._census = Census(registers.maps, scan_registers)
         registers.on_synced, registers.on_failed = self._on_synced, self._on_failed
-        registers.on_logged = self._on_logged
         self._has_marker = not registers.is_new
         self._is_marking = self._has_begun = False
         self._waiting: list[PersistVotes] = []
         """Records with votes, held back until the directory has the marker that votes exist."""
         self._synced = 0
-        self._has_lost_view = not registers.is_new and not server.storage.had_view
+        self._has_lost_view = not registers.is_new and not log.storage.had_view
         self.owner: ExactOwner | None = None
         """The state machine for exact keys, or None until this node starts voting."""
         self.blocks_view_save = False
         """True if saving the view must wait until a loss of votes has been recorded on disk."""
 
-    def begin(self) -> None:
-        server, registers = self._server, self._registers
-        placement, doubted_partitions = server.placement, registers.doubted
+    def begin(self, incarnation: bytes) -> None:
+        member, registers = self._member, self._registers
+        placement, doubted_partitions = member.placement, registers.doubted
         if self._has_lost_view:
             doubted_partitions = frozenset(range(placement.ring.partitions))
-        self.owner = ExactOwner(server.me, server.settings, placement, registers.maps)
+        self.owner = ExactOwner(member.me, member.settings, placement, registers.maps)
         self.owner.acceptor.wall_offset_ms = wall_ms() - monotonic_ms()
         begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
         self.blocks_view_save = self._has_lost_view and bool(begun)
-        server.node.begin_exact(self.owner)
-        if server.incarnation:
-            self.owner.on_incarnation(server.incarnation)
-        server.perform(begun)
+        self._log.node.begin_exact(self.owner)
+        if incarnation:
+            self.owner.on_incarnation(incarnation)
+        self._log.perform(begun)
 
     def persist(self, record: PersistVotes) -> None:
         # Per-partition records hold no votes, so they can be logged before the marker exists.
@@ -91,33 +87,22 @@ class ExactKeyDriver:
         live = self._census.count(wall_ms()).status()
         return {"exact": {**self._registers.status(), **live, "without_votes": without}}
 
-    @property
-    def fsyncs(self) -> Histogram:
-        return self._registers.fsyncs
-
-    async def close(self) -> None:
-        await self._registers.close()
-
     def _on_synced(self, position: int) -> None:
         self.blocks_view_save, self._synced = False, position
         if self._has_marker:
-            self._server.perform(self._server.node.on_votes_synced(position))
+            self._log.perform(self._log.node.on_votes_synced(position))
         else:
             self._ensure_marker()
-
-    def _on_logged(self, size: int) -> None:
-        if self._server.incarnation:  # before that, the node is still starting
-            self._server.housekeeping.on_logged(size)
 
     def _ensure_marker(self) -> None:
         if not self._is_marking:
             self._is_marking = True
-            self._server.spawn(self._write_marker())
+            self._member.spawn(self._write_marker())
 
     async def _write_marker(self) -> None:
         registers = self._registers
         try:
-            is_saved = await self._server.save_view(self._server.view)
+            is_saved = await self._log.save_view(self._member.view)
             self._has_marker = is_saved and await registers.begin_queued()
         except StorageError as error:
             _log.error("cannot start voting on exact keys, will retry: %s", error)
@@ -129,8 +114,8 @@ class ExactKeyDriver:
         registers.persist(self._waiting)
         self._waiting = []
         if self._synced:
-            self._server.perform(self._server.node.on_votes_synced(self._synced))
+            self._log.perform(self._log.node.on_votes_synced(self._synced))
 
     def _on_failed(self, cut_back: bool) -> None:
         self._waiting, self._synced, self._has_begun = [], 0, False
-        self._server.perform(self._server.node.on_votes_failed(cut_back))
+        self._log.perform(self._log.node.on_votes_failed(cut_back))

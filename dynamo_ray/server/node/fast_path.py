@@ -2,29 +2,43 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.replica.fast_path import FastChanges, Serving
+from dynamo_ray.core.messages.effects import NodeEffect
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, Serving
 from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
+from dynamo_ray.server.member import Member
+from dynamo_ray.server.node.housekeeping import Housekeeping
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.metrics import NodeMetrics
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import InlineConnection
-    from dynamo_ray.server.node.server import NodeServer
     from dynamo_ray.storage.log import BorrowedLog
     from dynamo_ray.wire.connections import Connection
 
 
+MAX_INLINE_CHANGES = 1024  # the C code reports after this many, so that recording them is quick
 MIN_CHUNK_BYTES = 32  # chunks below this size can hold only a ping, so they skip the fast path
 
 
 class NodeFastPath:
     in_order = True
 
-    def __init__(self, server: NodeServer, compiled: CompiledNode) -> None:
+    def __init__(
+        self,
+        member: Member,
+        compiled: CompiledNode,
+        log: LogDriver,
+        housekeeping: Housekeeping,
+        dispatch: Callable[[Sequence[NodeEffect]], None],
+    ) -> None:
         self.take = compiled.take
         self.take_frames = compiled.take_frames
-        self._server = server
+        self._member, self._node, self._log = member, log.node, log
+        self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
 
@@ -33,17 +47,42 @@ class NodeFastPath:
             return False
         self._began = now = runtime.monotonic()
         wall_ms = runtime.wall_ms()
-        return self._compiled.begin(self._server.placement.ring, int(now * 1000), wall_ms)
+        return self._compiled.begin(self._member.placement.ring, int(now * 1000), wall_ms)
 
     def end(self, connection: Connection) -> None:
         done, sent = self._compiled.end(), b""
         if done.reads or done.writes:
-            sent = self._server.on_fast_path(connection, done)
+            sent = self._log_and_reply(connection, done)
         held = runtime.monotonic() - self._began
         if sent:
             self._compiled.record_latency(sent, held)
-        if held > self._server.longest_stall_s:
-            self._server.longest_stall_s = held
+        if held > self._member.longest_stall_s:
+            self._member.longest_stall_s = held
+
+    def _log_and_reply(self, connection: Connection, done: FastResults) -> bytes:
+        """Log the writes of a batch of fast-path requests as one record, and send the replies.
+
+        Returns the encoded replies if they were sent at once, or b"" if they will be sent later.
+        """
+        if reads := self._node.ready_replies(done):
+            connection.reply_now(reads)
+            return reads
+        record, problem = self._node.fast_log_record(done), None
+        size = done.changes.size if done.changes is not None else 0
+        if record is not None and self._log.may_append_now(size):
+            problem = self._log.storage.append([record])
+            if problem is None:
+                answers = self._node.on_logged(done, record)
+                connection.reply_now(answers)
+                self._housekeeping.on_logged(size)
+                return answers
+        self._dispatch(self._node.on_fast_path(NodeMetrics.asked(connection, 0, None), done))
+        if problem is not None:
+            self._log.drop()
+            self._log.on_append([], 0, problem)
+        elif self._log.waiting:
+            self._log.process()
+        return b""
 
     # ---- inline serving (native/node/inline.c)
 
@@ -53,27 +92,31 @@ class NodeFastPath:
     def lend(self) -> Serving:
         """Let the C code serve requests, and return which of them it may answer."""
         # The inline server reads the clocks itself.
-        if not self._compiled.begin(self._server.placement.ring, 0, 0):
+        if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
-        may_read = self._server.node.may_reply_at_once
+        may_read = self._node.may_reply_at_once
         return Serving.READS_AND_WRITES if may_read else Serving.WRITES_ONLY
 
     def lend_log(self) -> BorrowedLog | None:
-        return self._server.lend_log()
+        """Hand the log to the C code for appending. Return None if only Python may append now."""
+        if not self._node.may_log_at_once or not self._log.may_append_now(1):
+            return None
+        changes = max(0, min(MAX_INLINE_CHANGES, self._node.replica.puts.room))
+        return self._log.storage.store.lend_log(self._housekeeping.trusted_bytes, changes)
 
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
     ) -> None:
         """Record what the inline server has logged: `changes`, whose states have `logged` bytes."""
-        self._server.storage.take_back_log(size, position, is_torn)
+        self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
-            self._server.on_inline_logged(changes, logged)
+            self._log.storage.appended = self._node.on_inline_logged(changes)
+            self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
         """End inline serving. `deferred` is the connection whose last batch it could not finish."""
-        server = self._server
-        server.node.on_inline_ended()
-        server.longest_stall_s = max(server.longest_stall_s, longest_s)
+        self._node.on_inline_ended()
+        self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)
         if deferred is None:
             self._compiled.end()
         else:

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget, resident
-from dynamo_ray.server.node.snapshots import NodeSnapshotTask
+from dynamo_ray.server.member import Member
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.snapshots import SnapshotTask
 from dynamo_ray.storage.errors import StorageError
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.node.server import NodeServer
 
 # Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
 CHECK_EVERY_S = 1.0
@@ -25,9 +24,9 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class Housekeeping:
-    def __init__(self, server: NodeServer, budget: MemoryBudget) -> None:
+    def __init__(self, member: Member, log: LogDriver, budget: MemoryBudget) -> None:
         self.space: DiskSpace | None = None
-        self._server = server
+        self._member, self._node, self._storage, self._writer = member, log.node, log.storage, log
         self._budget = budget
         self._trend = Trend()
         self._now_s = self._retry_at_s = self._next_check_s = 0.0
@@ -53,26 +52,26 @@ class Housekeeping:
             self.on_tick(asyncio.get_running_loop().time())
 
     def on_tick(self, now_s: float) -> None:
-        storage = self._server.storage
-        if now_s >= self._next_check_s or not self._server.node.admission.has_capacity:
+        storage = self._storage
+        if now_s >= self._next_check_s or not self._node.admission.has_capacity:
             self.check_usage(now_s)
         if self._running is not None or self._truncating:
             return
         if now_s >= self._retry_at_s and storage.wants_snapshot(self.space):
             self.snapshot()
-        elif storage.needs_truncation or (self.is_tight and storage.has_covered):
+        elif storage.needs_truncation or (self.is_tight and storage.store.has_covered):
             self._truncating = True
-            self._server.spawn(self._truncate())
+            self._member.spawn(self._truncate())
 
     def check_usage(self, now_s: float) -> None:
         self._next_check_s = now_s + CHECK_EVERY_S
-        server, admission = self._server, self._server.node.admission
-        replica, nodes = server.node.replica, self._nodes_on_host()
-        count = estimate_memory(replica, server.node.exact) + self._budget.own
+        admission = self._node.admission
+        replica, nodes = self._node.replica, self._nodes_on_host()
+        count = estimate_memory(replica, self._node.exact) + self._budget.own
         admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
         replica.puts.limit(admission.memory.max_put_ids)
         is_snapshotting = self._running is not None
-        self.space = server.storage.space(snapshot_bytes(replica), nodes, is_snapshotting)
+        self.space = self._storage.space(snapshot_bytes(replica), nodes, is_snapshotting)
         admission.disk.on_sample(self.space)
         self._trusted_bytes = admission.recheck_bytes
         self._now_s = now_s
@@ -88,18 +87,17 @@ class Housekeeping:
         """
         if self._running is None:
             self._running = asyncio.get_running_loop().create_future()
-            self._server.spawn(self._take_snapshot(self._running))
+            self._member.spawn(self._take_snapshot(self._running))
         return asyncio.shield(self._running)
 
     async def truncate_log(self) -> None:
         """Delete the log segments whose data is already in the last snapshot."""
-        server = self._server
         try:
             if self.is_tight:
-                puts = server.node.replica.puts.all()
-                await server.run_on_writer(server.storage.release_log, puts)
+                puts = self._node.replica.puts.all()
+                await self._writer.run(self._storage.release_log, puts)
             else:
-                await server.run_on_writer(server.storage.cut_log)
+                await self._writer.run(self._storage.cut_log)
         except StorageError as error:
             _log.warning("old log segments could not be deleted: %s", error)
 
@@ -108,7 +106,7 @@ class Housekeeping:
             await asyncio.wait([self._running])
 
     def status(self) -> dict[str, Any]:
-        admission, space = self._server.node.admission, self.space
+        admission, space = self._node.admission, self.space
         memory = admission.memory
         time_left_s = self._trend.time_left_s(self._now_s, memory.used, memory.bound)
         report: dict[str, Any] = {
@@ -143,7 +141,15 @@ class Housekeeping:
             " snapshot after the node has restarted"
         }
         try:
-            written = await NodeSnapshotTask(self._server).take()
+            task = SnapshotTask(
+                self._node.replica,
+                self._storage,
+                self._writer,
+                self.truncate_log,
+                lambda: self.is_tight,
+            )
+            written = await task.take()
+            self._member.longest_stall_s = max(self._member.longest_stall_s, task.stall_s)
             if "problem" not in written:
                 self._last = written
             else:
@@ -160,7 +166,7 @@ class Housekeeping:
             self._truncating = False
 
     def _nodes_on_host(self) -> int:
-        server = self._server
-        if server.record is None:
+        member = self._member
+        if member.record is None:
             return 1
-        return sum(record.host == server.record.host for record in server.view.nodes().values())
+        return sum(record.host == member.record.host for record in member.view.nodes().values())

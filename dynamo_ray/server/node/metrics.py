@@ -36,7 +36,8 @@ class NodeMetrics:
         self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
         self._refused: Counter[int] = Counter()
 
-    def asked(self, connection: Any, call: int, message: Any) -> TimedRequest:
+    @staticmethod
+    def asked(connection: Any, call: int, message: Any) -> TimedRequest:
         """Start timing a request. Pass the returned handle to `on_answer` with the reply."""
         return connection, call, _kind_of(message), runtime.monotonic()
 

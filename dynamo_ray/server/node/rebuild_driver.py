@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
@@ -17,24 +17,23 @@ from dynamo_ray.core.repair.rebuild import (
     RecordComplete,
     RequestCopy,
 )
+from dynamo_ray.server.member import Member
+from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.node.server import NodeServer
 
 
 class RebuildDriver:
     role = PEER
 
-    def __init__(self, server: NodeServer) -> None:
-        self._server = server
-        self._machine = Rebuild(server.me, server.ring, server.settings.w)
-        self._timeout_s = server.settings.times.peer_s
+    def __init__(self, member: Member, log: LogDriver, submit: Callable[[Any, Any], None]) -> None:
+        self._member, self._log, self._submit = member, log, submit
+        self._machine = Rebuild(member.me, member.ring, member.settings.w)
+        self._timeout_s = member.settings.times.peer_s
 
     def on_tick(self, unreachable: frozenset[bytes], now: float) -> None:
-        node, replica = self._server.node, self._server.node.replica
+        node, replica = self._log.node, self._log.node.replica
         if replica.in_doubt:
             self._perform(
                 self._machine.on_tick(
@@ -57,15 +56,15 @@ class RebuildDriver:
         # `out` can grow during the loop, because a request to an unconnected node fails at once.
         for effect in out:
             if isinstance(effect, RequestCopy):
-                peer = self._server.peers.get(effect.node)
+                peer = self._member.peers.get(effect.node)
                 if peer is None or peer.connection is None:
                     out += self._machine.on_failure(effect.node, effect.message)
                 else:
                     self._request(effect, peer.connection)
             elif isinstance(effect, MergeLocally):
-                self._server.submit_local((self, effect.partition), effect.message)
+                self._submit((self, effect.partition), effect.message)
             else:
-                self._server.spawn(self._record_complete(effect))
+                self._member.spawn(self._record_complete(effect))
 
     def _request(self, effect: RequestCopy, connection: Connection) -> None:
         node, request = effect.node, effect.message
@@ -87,6 +86,6 @@ class RebuildDriver:
 
     async def _record_complete(self, effect: RecordComplete) -> None:
         try:
-            await self._server.clear_doubt(effect.partitions)
+            await self._log.clear_doubt(effect.partitions)
         finally:
             self._machine.on_recorded()

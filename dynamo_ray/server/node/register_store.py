@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,34 +19,25 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
-from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
+from dynamo_ray.server.node.durable_log import DurableLog, durably, size_of, try_write
 from dynamo_ray.server.node.snapshots import SnapshotTask
-from dynamo_ray.server.node.storage import (
-    SnapshotSchedule,
-    concat_records,
-    end_process,
-    opening_of,
-    size_of,
-)
+from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     StorageError,
-    SyncFailedError,
     WriteFailedError,
 )
 from dynamo_ray.storage.markers import FOLDER, has_voted, mark_voted
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.registers import exact_options, mark_doubted, recovery_advice
-from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
 
 # Minimum time between two checks of the free disk space and of the log's growth.
@@ -66,15 +58,14 @@ class RegisterStore:
     def __init__(
         self, home: RealDisk, open_store: Callable[[], OpenStore | None], settings: Settings
     ) -> None:
-        folder, self._open_store = open_store(), open_store
-        self._home = home
-        self._folder = folder
-        every = range(settings.partitions)
-        if folder is not None:
-            found, has_begun = folder[1].recover(), has_voted(home) or has_voted(folder[0])
-        else:
-            found, has_begun = Recovery([new_map() for _ in every]), has_voted(home)
-            found.doubted = frozenset(every)
+        self._home, self._open_store = home, open_store
+        self._snapshot_s = settings.times.snapshot_s
+        every = frozenset(range(settings.partitions))
+        opened = open_store()
+        found = (
+            opened[1].recover() if opened else Recovery([new_map() for _ in every], doubted=every)
+        )
+        has_begun = has_voted(home) or (opened is not None and has_voted(opened[0]))
         self.maps = found.maps
         """The {key: register} map of each partition. The key `META_KEY` holds its metadata."""
         self.hints = Hints(0)
@@ -92,18 +83,15 @@ class RegisterStore:
 
         The argument is True if the failed append left no partial data in the log.
         """
+        self.log = DurableLog(*opened, found, self._snapshot_s) if opened else None
         self._is_renewed = False
-        self._snapshots = SnapshotSchedule(settings.times.snapshot_s, found)
         self._next_check_at = 0.0
-        self._covered_to = found.position if not found.frames else -1
         sizes = [sum(map(len, of.values())) for of in self.maps]
         self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
-        self._fsync_s = 0.0
-        self.fsyncs = Histogram()
         self._is_closed = False
         self._writer = Writer[PersistVotes](self._append, self._on_written, size_of)
         self._snapshot_task: asyncio.Task[None] | None = None
-        self._snapshot: _RegisterSnapshotTask | None = None
+        self._snapshot: SnapshotTask | None = None
         self._renew()
 
     def begin(self) -> None:
@@ -113,14 +101,11 @@ class RegisterStore:
         WriteFailedError if the disk is full.
         """
         # A restarted node that finds the marker but no registers knows that it has lost votes.
-        if self._folder is None and not self._reopen():
+        if (log := self.log or self._reopen()) is None:
             path = f"{self._home.name}/{FOLDER}"
             raise WriteFailedError(path, 0, "the disk is full", "free some disk space")
-        try:
-            mark_voted(self._disk)
-            mark_voted(self._home)
-        except SyncFailedError as error:
-            end_process(error)
+        durably(mark_voted, log.disk)
+        durably(mark_voted, self._home)
 
     async def begin_queued(self) -> bool:
         """Wait for all queued writes, and then record on disk that this node has begun to vote.
@@ -134,7 +119,6 @@ class RegisterStore:
 
     def persist(self, records: Sequence[PersistVotes]) -> None:
         """Queue these records to be appended to the log and fsynced, in order and in one batch."""
-        # Once a record with a partition's metadata is written, that partition is no longer doubted.
         if any(is_delta(state) for record in records for state in record.states):
             raise ValueError(
                 "internal error: an exact key's register cannot be logged, because its first bytes"
@@ -147,16 +131,15 @@ class RegisterStore:
 
     def on_tick(self) -> None:
         """Take the periodic snapshot even if no writes follow, to free removed keys' space."""
-        is_open = self._folder is not None
-        if is_open and self._snapshots.is_overdue and self._store.position > self._covered_to:
+        if self.log is not None and self.log.is_snapshot_overdue:
             self._maybe_snapshot()
 
     def status(self) -> dict[str, Any]:
         return {
             "keys": sum(len(of) - (META_KEY in of) for of in self.maps),
             "bytes": self._live_bytes(),
-            "log_bytes": self._store.bytes_since_snapshot if self._folder is not None else 0,
-            "fsync_ms": round(self._fsync_s * 1000, 3),
+            "log_bytes": self.log.log_bytes if self.log else 0,
+            "fsync_ms": round(self.log.last_fsync_s * 1000, 3) if self.log else 0.0,
         }
 
     async def close(self) -> None:
@@ -177,24 +160,15 @@ class RegisterStore:
         self._close_disks()
 
     def _close_store(self) -> None:
-        if self._folder is not None:
+        if self.log is not None:
             with suppress(StorageError):
-                self._store.close()
+                self.log.close()
         self._close_disks()
 
     def _close_disks(self) -> None:
-        for disk in (self._home, *(self._folder or ())[:1]):
-            disk.close()
-
-    @property
-    def _disk(self) -> RealDisk:
-        assert self._folder is not None
-        return self._folder[0]
-
-    @property
-    def _store(self) -> Store:
-        assert self._folder is not None
-        return self._folder[1]
+        self._home.close()
+        if self.log is not None:
+            self.log.disk.close()
 
     def _on_written(
         self, batch: list[PersistVotes], size: int, problem: AppendFailedError | None
@@ -209,70 +183,38 @@ class RegisterStore:
             self.on_failed(problem.cut_back)
 
     def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
-        if self._folder is None and not self._reopen():
+        if (log := self.log or self._reopen()) is None:
             path = f"{self._home.name}/{FOLDER}"
             return AppendFailedError(
                 True, f"the disk is too full to store exact keys in {path}; free some disk space"
             )
-        try:
-            self._renew()
-            self._restore_marker()
-            self._store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
-            began = runtime.monotonic()
-            self._store.sync()
-            self._fsync_s = runtime.monotonic() - began
-            self.fsyncs.observe(self._fsync_s)
-        except AppendFailedError as error:
-            _log.error("could not log votes on exact keys: %s", error)
-            return error
-        except Exception as error:
-            end_process(error)
-        self._end_doubt(batch)
+        self._renew()
+        if problem := self._restore_marker() or log.append(batch):
+            return problem
+        log.sync()
+        if doubted := log.store.doubted:
+            # Once a partition's metadata is written, that partition is no longer doubted.
+            rows = [row for one in batch for row in zip(one.partitions, one.keys, strict=True)]
+            if proved := doubted & {partition for partition, key in rows if key == META_KEY}:
+                log.proved(proved)
         return None
 
-    def _reopen(self) -> bool:
+    def _reopen(self) -> DurableLog | None:
         # If the directory already contains data, only a restart can load that data.
-        folder = self._open_store()
-        if folder is None or any(folder[1].recover().maps):
-            return False
-        self._folder = folder
-        return True
+        if (opened := self._open_store()) and not any((found := opened[1].recover()).maps):
+            self.log = DurableLog(*opened, found, self._snapshot_s)
+        return self.log
 
     def _renew(self) -> None:
-        # This must precede the first append, because it makes the recovered records durable.
-        if self._is_renewed or self._folder is None:
-            return
-        try:
-            self._store.new_incarnation(runtime.wall_ms(), runtime.random_bytes(8))
-            self._is_renewed = True
-        except SyncFailedError as error:
-            end_process(error)
-        except StorageError as error:
-            _log.error("exact keys are read-only until the log can be written again: %s", error)
+        if not self._is_renewed and self.log is not None:
+            self._is_renewed = bool(self.log.new_incarnation(runtime.wall_ms()))
 
-    def _restore_marker(self) -> None:
+    def _restore_marker(self) -> AppendFailedError | None:
         # Without the copy of VOTED outside exact/, a node that lost that folder would count as new.
-        if not self._lacks_marker:
-            return
-        try:
-            mark_voted(self._home)
-        except WriteFailedError as error:
-            raise AppendFailedError(True, str(error)) from error
+        if self._lacks_marker and not try_write("the file VOTED", mark_voted, self._home):
+            return AppendFailedError(True, "the file VOTED is missing; free some disk space")
         self._lacks_marker = False
-
-    def _end_doubt(self, batch: list[PersistVotes]) -> None:
-        doubted = self._store.doubted
-        if not doubted:
-            return
-        rows = [row for one in batch for row in zip(one.partitions, one.keys, strict=True)]
-        proved = {partition for partition, key in rows if key == META_KEY}
-        try:
-            if proved & doubted:
-                self._store.proved(proved)
-        except SyncFailedError as error:
-            end_process(error)
-        except StorageError as error:
-            _log.error("could not save that partitions have all their votes again: %s", error)
+        return None
 
     def _live_bytes(self) -> int:
         return sum(map(len, self.maps)) * self._logged_bytes // max(1, self._logged)
@@ -282,53 +224,17 @@ class RegisterStore:
         if self._snapshot_task is not None or self._is_closed or now < self._next_check_at:
             return
         self._next_check_at = now + CHECK_EVERY_S
-        log_bytes, room = self._store.bytes_since_snapshot, self._disk.room()
-        space = None
-        if room is not None:
-            space = DiskSpace(*room, self._live_bytes(), self._store.log_bytes, log_bytes)
-        if self._snapshots.is_due(space, log_bytes, self._store.position > self._covered_to):
-            self._snapshot_task = asyncio.ensure_future(self._take_snapshot())
+        if (log := self.log) and log.wants_snapshot(log.space(self._live_bytes())):
+            self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
 
-    async def _take_snapshot(self) -> None:
-        self._snapshot = _RegisterSnapshotTask(self)
+    async def _take_snapshot(self, log: DurableLog) -> None:
+        truncate = partial(self._writer.run, durably, log.store.release_log)
+        self._snapshot = SnapshotTask(self, log, self._writer, truncate)
         try:
             if "problem" in await self._snapshot.take():
                 self._next_check_at = runtime.monotonic() + RETRY_S
         finally:
             self._snapshot_task = self._snapshot = None
-
-    async def begin_snapshot(self) -> SnapshotWriter:
-        self._snapshots.begin()
-        return await self._writer.run(self._store.begin_snapshot)
-
-    async def wait_logged(self) -> None:
-        await self._writer.written()
-
-    async def on_snapshot(self, snapshot: SnapshotWriter) -> None:
-        self._covered_to = snapshot.position
-        try:
-            await self._writer.run(self._store.release_log)
-        except SyncFailedError as error:
-            end_process(error)
-
-
-class _RegisterSnapshotTask(SnapshotTask):
-    def __init__(self, registers: RegisterStore) -> None:
-        super().__init__(registers)
-        self._registers = registers
-
-    async def begin(self) -> SnapshotWriter:
-        return await self._registers.begin_snapshot()
-
-    async def wait_logged(self) -> None:
-        await self._registers.wait_logged()
-
-    async def on_finished(self, snapshot: SnapshotWriter) -> None:
-        await self._registers.on_snapshot(snapshot)
-
-    @property
-    def is_tight(self) -> bool:
-        return False
 
 
 def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:

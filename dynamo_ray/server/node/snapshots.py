@@ -15,22 +15,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from dynamo_ray.core.repair.pace import pause_after
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
 from dynamo_ray.process import runtime
+from dynamo_ray.server.node.durable_log import DurableLog
+from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.errors import SnapshotFailedError, StorageError
 from dynamo_ray.storage.snapshot import SnapshotWriter
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.node.server import NodeServer
 
 # A slice of this size takes well under a millisecond to copy, and about as long to encode. Encoding
 # also delays the event loop, because it holds the GIL.
@@ -48,10 +46,22 @@ class SnapshotSource(Protocol):
     def hints(self) -> Hints: ...
 
 
-class SnapshotTask(ABC):
-    """Base class for the task of writing one snapshot in the background."""
+class SnapshotTask:
+    """Writes one snapshot of `held` in the background, while `writer` keeps appending to `log`.
 
-    def __init__(self, held: SnapshotSource) -> None:
+    `truncate` deletes the log segments that the snapshot covers. While `is_tight()` reports that
+    disk space is low, the snapshot is written without pauses.
+    """
+
+    def __init__(
+        self,
+        held: SnapshotSource,
+        log: DurableLog,
+        writer: Writer[Any],
+        truncate: Callable[[], Awaitable[object]],
+        is_tight: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._log, self._writer, self._truncate, self._is_tight = log, writer, truncate, is_tight
         self.stall_s = 0.0
         self.is_killed = False
         """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
@@ -64,11 +74,12 @@ class SnapshotTask(ABC):
         """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
         began = runtime.monotonic()
         try:
-            snapshot = await self.begin()
+            snapshot = await self._writer.run(self._log.begin_snapshot)
             await self._in_thread(snapshot, self._write)
-            await self.wait_logged()
+            await self._writer.written()
             await self._in_thread(snapshot, SnapshotWriter.finish)
-            await self.on_finished(snapshot)
+            self._log.on_snapshot(snapshot)
+            await self._truncate()
         except StorageError as error:
             _log.warning("a snapshot failed: %s", error)
             return {"problem": str(error)}
@@ -81,26 +92,6 @@ class SnapshotTask(ABC):
             "hold_ms": round(self.stall_s * 1000, 2),
             "at_ms": runtime.wall_ms(),
         }
-
-    @abstractmethod
-    async def begin(self) -> SnapshotWriter:
-        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
-
-    @abstractmethod
-    async def wait_logged(self) -> None:
-        """Wait until all pending log appends have completed or failed."""
-
-    @abstractmethod
-    async def on_finished(self, snapshot: SnapshotWriter) -> None:
-        """Delete the log segments that the finished snapshot covers."""
-
-    @property
-    @abstractmethod
-    def is_tight(self) -> bool:
-        """True if disk space is low, in which case the snapshot is written at full speed."""
-
-    def record_stall(self, began: float) -> float:
-        return runtime.monotonic() - began
 
     async def _in_thread(
         self, snapshot: SnapshotWriter, act: Callable[[SnapshotWriter], None]
@@ -147,7 +138,7 @@ class SnapshotTask(ABC):
             at += consumed
 
     def _pause(self, size: int) -> None:
-        if self.is_tight:
+        if self._is_tight():
             return
         took_s, cpu_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
         self._stopped.wait(pause_after(took_s, cpu_s, size))
@@ -181,33 +172,7 @@ class SnapshotTask(ABC):
             seen.set_result(callback())
         except Exception as error:
             seen.set_exception(error)
-        self.stall_s = max(self.stall_s, self.record_stall(began))
-
-
-class NodeSnapshotTask(SnapshotTask):
-    def __init__(self, server: NodeServer) -> None:
-        super().__init__(server.node.replica)
-        self._server = server
-
-    async def begin(self) -> SnapshotWriter:
-        snapshot: SnapshotWriter = await self._server.run_on_writer(
-            self._server.storage.begin_snapshot
-        )
-        return snapshot
-
-    async def wait_logged(self) -> None:
-        await self._server.wait_logged()
-
-    async def on_finished(self, snapshot: SnapshotWriter) -> None:
-        self._server.storage.on_snapshot(snapshot)
-        await self._server.housekeeping.truncate_log()
-
-    @property
-    def is_tight(self) -> bool:
-        return self._server.housekeeping.is_tight
-
-    def record_stall(self, began: float) -> float:
-        return self._server.record_stall(began)
+        self.stall_s = max(self.stall_s, runtime.monotonic() - began)
 
 
 def copy_slice(source: SnapshotSource, partition: int, keys: list[bytes]) -> tuple[Columns, int]:

@@ -6,10 +6,11 @@ The patches wrap the original functions, so production code needs no hooks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
+from unittest.mock import patch
 
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.exact import gc
@@ -17,24 +18,25 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import MintedRow, Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.process import runtime
-from dynamo_ray.server import feature_levels
 from dynamo_ray.server.coordinator import server as coordinators
 from dynamo_ray.server.coordinator.fast_path import fast_path_for
+from dynamo_ray.server.node import feature_gate, log_driver, snapshots
 from dynamo_ray.server.node import server as nodes
-from dynamo_ray.server.node import snapshots
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
-from dynamo_ray.sim.faults.releases import Patches, restrictions
-from dynamo_ray.sim.hosts import NodeHost
+from dynamo_ray.sim.checkers.witness import witness_of
+from dynamo_ray.sim.faults.releases import restrictions
+from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
 from dynamo_ray.storage.errors import AppendFailedError
 from dynamo_ray.storage.log import BorrowedLog
@@ -42,34 +44,29 @@ from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER, HEADER_BYTES
 
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
-
+# For each kind of shortage: the memory usage (in percent) and disk space that the node measures.
+SHORTAGES = {
+    "memory": (100, None),
+    "all memory": (200, None),
+    "disk": (0, DiskSpace(80, 1000, 100, 0, 0)),
+    "all disk": (0, DiskSpace(10, 1000, 100, 0, 0)),
+    "disk for a moment": (0, DiskSpace(80, 1000, 40, 900, 0, 2)),
+}
 SEGMENT_BYTES = 4096
 SLOW_US = 1000  # slower appends run in the log's thread, as large appends always do
 
 
 @contextmanager
-def installed(cluster: SimCluster) -> Iterator[None]:
-    before: Patches = []
+def installed(cluster: Hosts) -> Iterator[None]:
     restricted = restrictions(cluster.current_level) if cluster.plan.is_mixed else []
-    try:
+    with ExitStack() as stack:
         # Install the release restrictions first, because the instruments must wrap them.
         for where, new in chain(restricted, _instruments(cluster)):
-            before.append((where, {name: vars(where)[name] for name in new}))
-            _replace(where, new)
+            stack.enter_context(patch.multiple(where, **new))
         yield
-    finally:
-        for where, old in reversed(before):
-            _replace(where, old)
 
 
-def _replace(where: Any, functions: dict[str, Any]) -> None:
-    for name, function in functions.items():
-        setattr(where, name, function)
-
-
-def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
+def _instruments(cluster: Hosts) -> Iterator[tuple[Any, dict[str, Any]]]:
     plan = cluster.plan
     yield Node, _machine(cluster)
     yield Replica, _mints(cluster)
@@ -81,7 +78,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     yield RegisterStore, _registers(cluster)
     yield runtime, {"end_process": _exit_handler(cluster)}
     # Simulated states are small, so lower the size threshold to exercise delta records.
-    for module in (replicas, feature_levels):
+    for module in (replicas, feature_gate):
         yield module, {"DELTA_THRESHOLD": 0}
     yield gc, {"ID_RETENTION_MS": plan.tombstone_ms}
     yield locality, {"BUSY_RATE": plan.busy_rate}
@@ -101,7 +98,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         {"fast_path_for": lambda one: fast_path_for(one) if has_fast_path() else None},
     )
     if plan.append_us > SLOW_US:
-        yield nodes, {"INLINE_BYTES": 0}
+        yield log_driver, {"INLINE_BYTES": 0}
     if plan.real_storage:
         original = Store.open
 
@@ -111,13 +108,13 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         yield Store, {"open": staticmethod(open_store)}
 
 
-def _current_node(cluster: SimCluster) -> NodeHost:
+def _current_node(cluster: Hosts) -> NodeHost:
     host = cluster.current_host()
     assert isinstance(host, NodeHost), host.name
     return host
 
 
-def _machine(cluster: SimCluster) -> dict[str, Any]:
+def _machine(cluster: Hosts) -> dict[str, Any]:
     def reporting(name: str, event: str) -> Any:
         action = getattr(Node, name)
 
@@ -132,19 +129,19 @@ def _machine(cluster: SimCluster) -> dict[str, Any]:
     return {name: reporting(name, one) for name, one in events.items()}
 
 
-def _mints(cluster: SimCluster) -> dict[str, Any]:
+def _mints(cluster: Hosts) -> dict[str, Any]:
     original = Replica._mint_one
 
     def mint_one(self: Replica, mint: Mint, row: int, *more: Any) -> MintedRow:
         states, key = self.maps[mint.partitions[row]], mint.keys[row]
         before, minted = states.get(key), original(self, mint, row, *more)
-        _current_node(cluster).witness.record_mint(mint, row, before, states.get(key))
+        witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
 
     return {"_mint_one": mint_one}
 
 
-def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
+def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
         """A fast path that reports its mints and log appends to the node's witness."""
 
@@ -160,19 +157,19 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
         def _append_watched(self, append: Any, frame: bytes) -> bool:
             host, changes = _current_node(cluster), self._compiled.path.changes
             assert changes is not None
-            host.witness.record_inline_mints(changes)
+            witness_of(host).record_inline_mints(changes)
             record = fast_record(0, changes)
-            rows = host.witness.on_submit([record])
+            rows = witness_of(host).on_submit([record])
             if not append(frame):
-                host.witness.on_append_failed(not host.computer.disk.truncate_fails)
+                witness_of(host).on_append_failed(not host.computer.disk.truncate_fails)
                 return False
-            host.witness.on_logged(rows)
+            witness_of(host).on_logged(rows)
             cluster.fire_event(host.name, "appended")
             return True
 
         def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
             if (changes := self._compiled.path.changes) is not None:
-                _current_node(cluster).witness.record_inline_mints(changes)
+                witness_of(_current_node(cluster)).record_inline_mints(changes)
             super().take_back(longest_s, deferred, began)
 
         def _take_watched(self, payload: memoryview) -> bool:
@@ -185,7 +182,7 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
             changes = self._compiled.path.changes
             if (mint := decode_mint(payload)) is not None:
                 assert changes is not None
-                _current_node(cluster).witness.record_fast_mints(mint, changes)
+                witness_of(_current_node(cluster)).record_fast_mints(mint, changes)
 
         def _take_each(self, chunk: bytes) -> int:
             at = 0
@@ -203,26 +200,26 @@ def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
     return WatchedFastPath
 
 
-def _log(cluster: SimCluster) -> dict[str, Any]:
+def _log(cluster: Hosts) -> dict[str, Any]:
     append, sync, renew = NodeStorage.append, NodeStorage.sync, NodeStorage.new_incarnation
     begin_level = NodeStorage.begin_level
 
     def on_append(self: NodeStorage, batch: Sequence[Persist]) -> AppendFailedError | None:
         host = _current_node(cluster)
-        rows = host.witness.on_submit(batch)
+        rows = witness_of(host).on_submit(batch)
         problem = append(self, batch)
         if problem is None:
-            host.witness.on_logged(rows)
+            witness_of(host).on_logged(rows)
             cluster.fire_event(host.name, "appended")
         else:
-            host.witness.on_append_failed(problem.cut_back)
+            witness_of(host).on_append_failed(problem.cut_back)
         return problem
 
     def on_sync(self: NodeStorage) -> None:
         host = _current_node(cluster)
-        covered = host.witness.on_sync()
+        covered = witness_of(host).on_sync()
         sync(self)
-        host.witness.on_synced(covered)
+        witness_of(host).on_synced(covered)
         cluster.fire_event(host.name, "synced")
 
     def on_renew(self: NodeStorage, now_ms: int) -> bytes:
@@ -232,7 +229,7 @@ def _log(cluster: SimCluster) -> dict[str, Any]:
         return incarnation
 
     def on_level(self: NodeStorage, level: int) -> bool:
-        _current_node(cluster).witness.check_level(level, "begins")
+        witness_of(_current_node(cluster)).check_level(level, "begins")
         return begin_level(self, level)
 
     return {
@@ -243,12 +240,12 @@ def _log(cluster: SimCluster) -> dict[str, Any]:
     }
 
 
-def _servers(cluster: SimCluster) -> dict[str, Any]:
+def _servers(cluster: Hosts) -> dict[str, Any]:
     begin, on_view = NodeServer.__init__, NodeServer.on_view
 
     def __init__(self: NodeServer, *args: Any) -> None:
         begin(self, *args)
-        _current_node(cluster).witness.on_start(self)
+        witness_of(_current_node(cluster)).on_start(self)
 
     def on_other_view(self: NodeServer, ring_changed: bool) -> None:
         on_view(self, ring_changed)
@@ -257,18 +254,18 @@ def _servers(cluster: SimCluster) -> dict[str, Any]:
     return {"__init__": __init__, "on_view": on_other_view}
 
 
-def _votes(cluster: SimCluster) -> dict[str, Any]:
+def _votes(cluster: Hosts) -> dict[str, Any]:
     original = ExactKeyDriver.persist
 
     def persist(self: ExactKeyDriver, record: PersistVotes) -> None:
         if cluster.plan.is_mixed:
-            _current_node(cluster).witness.check_votes(record)
+            witness_of(_current_node(cluster)).check_votes(record)
         original(self, record)
 
     return {"persist": persist}
 
 
-def _registers(cluster: SimCluster) -> dict[str, Any]:
+def _registers(cluster: Hosts) -> dict[str, Any]:
     original = RegisterStore.begin
 
     def begin(self: RegisterStore) -> None:
@@ -278,27 +275,30 @@ def _registers(cluster: SimCluster) -> dict[str, Any]:
     return {"begin": begin}
 
 
-def _snapshots(cluster: SimCluster) -> dict[str, Any]:
+def _snapshots(cluster: Hosts) -> dict[str, Any]:
     original = snapshots.copy_slice
 
     def copy_slice(source: Any, partition: int, keys: list[bytes]) -> Any:
-        _current_node(cluster).witness.on_snapshot_slice(partition)
+        witness_of(_current_node(cluster)).on_snapshot_slice(partition)
         return original(source, partition, keys)
 
     return {"copy_slice": copy_slice}
 
 
-def _housekeeping(cluster: SimCluster) -> dict[str, Any]:
+def _housekeeping(cluster: Hosts) -> dict[str, Any]:
     original = Housekeeping.check_usage
 
     def check_usage(self: Housekeeping, now_s: float) -> None:
         original(self, now_s)
-        cluster.set_shortage(_current_node(cluster), self)
+        if shortage := _current_node(cluster).shortage:
+            used, space = SHORTAGES[shortage]
+            self._node.admission.memory.on_sample(used, 0, 100)
+            self._node.admission.disk.on_sample(space)
 
     return {"check_usage": check_usage}
 
 
-def _exit_handler(cluster: SimCluster) -> Any:
+def _exit_handler(cluster: Hosts) -> Any:
     def end_process(why: str) -> NoReturn:
         _current_node(cluster).fail(why)
         raise AssertionError

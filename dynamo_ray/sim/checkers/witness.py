@@ -66,6 +66,22 @@ class Witness:
         self._submitted: set[tuple[bytes, bytes | None]] = set()
         self._versions: dict[bytes, set[Version]] = {}  # only for keys with deltas in the log
 
+    @property
+    def kept(self) -> dict[bytes, bytes]:
+        """The {key: state} map of the data that this node must not lose at its durability level."""
+        durability = self._host.cluster.durability
+        if not durability.survives_process:
+            return {key: state for of in self._host.replica.maps for key, state in of.items()}
+        if not durability.survives_power:
+            return self.logged
+        # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
+        logged, synced = self.logged, self.synced
+        kept = {key: without_reaped(state, logged.get(key)) for key, state in synced.items()}
+        return {key: state for key, state in kept.items() if state is not None}
+
+    def on_owned(self, partitions: frozenset[int]) -> None:
+        self.ever_owned |= partitions
+
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
         self._is_intact = self._is_intact and not power_loss
@@ -73,7 +89,7 @@ class Witness:
     def on_start(self, server: NodeServer) -> None:
         host = self._host
         is_first = not host.has_started
-        before = {} if is_first else host.kept
+        before = {} if is_first else self.kept
         doubted = frozenset() if is_first else host.replica.in_doubt
         host.last = server
         replica = host.replica
@@ -366,8 +382,13 @@ def _versions(record: bytes) -> tuple[Version, ...]:
     return decode(state_in(record)).versions
 
 
+def witness_of(host: NodeHost) -> Witness:
+    assert isinstance(host.witness, Witness)
+    return host.witness
+
+
 def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
-    return peer.kept.get(key)
+    return peer.witness.kept.get(key)
 
 
 def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
@@ -380,6 +401,17 @@ def has_seen(state: bytes, other: bytes) -> bool:
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))
+
+
+def _has_shrunk(before: bytes, after: bytes | None) -> bool:
+    return after is None or not has_seen(after, before)
+
+
+def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
+    """Return whether a change added a version by the incarnation with this writer prefix."""
+    seen = decode(before).clock if before else EMPTY
+    dots = [version.dot for version in decode(after).versions] if after else []
+    return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)
 
 
 def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
@@ -400,14 +432,3 @@ def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
     beyond = [dot for dot in before.clock.beyond if dot.writer in writers]
     versions = tuple(one for one in before.versions if one.dot.writer in writers)
     return encode(State(clock(vector, beyond), versions)) if vector or beyond else None
-
-
-def _has_shrunk(before: bytes, after: bytes | None) -> bool:
-    return after is None or not has_seen(after, before)
-
-
-def _has_minted(prefix: bytes, before: bytes | None, after: bytes | None) -> bool:
-    """Return whether a change added a version by the incarnation with this writer prefix."""
-    seen = decode(before).clock if before else EMPTY
-    dots = [version.dot for version in decode(after).versions] if after else []
-    return any(dot.writer.startswith(prefix) and not seen.covers(dot) for dot in dots)

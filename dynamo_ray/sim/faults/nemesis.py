@@ -124,7 +124,7 @@ def _join(cluster: SimCluster) -> Undo | None:
 def _replace(cluster: SimCluster, host: NodeHost) -> Undo | None:
     if not cluster.newcomers:
         return None
-    before = host.kept
+    before = host.witness.kept
     if host.up:
         host.stop()
     if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
@@ -143,7 +143,7 @@ def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
         return None
     del cluster.newcomers[0]
     host.is_zombie = True
-    host.witness.record_lost(host.kept)
+    host.witness.record_lost(host.witness.kept)
     return _no_undo
 
 

@@ -6,20 +6,15 @@ tests how the cluster handles commands that are based on stale views or that ove
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import rebalance_moves
-from dynamo_ray.sim.hosts import NodeHost
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.hosts import Hosts, NodeHost
 
 POLL_S = 0.33
 
 
 class Operator:
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: Hosts) -> None:
         self._cluster = cluster
         self._rng = cluster.world.stream("operator")
         self._leaving: list[NodeHost] = []

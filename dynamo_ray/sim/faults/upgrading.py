@@ -3,34 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.rolling import MemberState, restart_blockers, restart_order
-from dynamo_ray.sim.hosts import Host, NodeHost
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
 
 POLL_S = 0.2
 
 
 class RollingUpgrade:
-    def __init__(self, cluster: SimCluster, release: int) -> None:
-        self.installed = self._earlier = release
-        """The feature level of the installed release. Each member adopts it at its next start."""
+    def __init__(self, cluster: Hosts) -> None:
+        self._earlier = cluster.installed
         self._cluster = cluster
         self._rng = cluster.world.stream("upgrade")
         self._is_polling = False
 
     @property
     def is_done(self) -> bool:
-        return all(host.level == self.installed for host in self._members())
+        return all(host.level == self._cluster.installed for host in self._members())
 
     @property
     def is_latest(self) -> bool:
-        return self.installed == LATEST
+        return self._cluster.installed == LATEST
 
     def begin(self) -> None:
         self._install(LATEST)
@@ -44,7 +40,7 @@ class RollingUpgrade:
         return True
 
     def _install(self, release: int) -> None:
-        self.installed = release
+        self._cluster.installed = release
         if not self._is_polling:
             self._is_polling = True
             self._cluster.world.after(POLL_S, None, self._poll)
@@ -56,7 +52,7 @@ class RollingUpgrade:
 
     def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
-        wanted = str(self.installed)
+        wanted = str(self._cluster.installed)
         due = restart_order([_found(host, wanted) for host in members.values()], wanted)
         if due and self._may_restart(members):
             members[due[0]].restart(0.05 + 0.45 * self._rng.random())

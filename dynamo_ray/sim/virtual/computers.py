@@ -7,8 +7,7 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from dynamo_ray.sim.virtual.disk import SimulatedDisk
-from dynamo_ray.sim.virtual.threads import KilledError
-from dynamo_ray.sim.virtual.world import Process, World
+from dynamo_ray.sim.virtual.world import KilledError, Process, World
 from dynamo_ray.storage.errors import DirectoryInUseError
 
 TOTAL_BYTES = 100 << 30

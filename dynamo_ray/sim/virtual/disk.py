@@ -33,12 +33,12 @@ from dynamo_ray.storage.errors import (
 DAMAGEABLE = re.compile(r"(exact/)?(log-.*|snap-.*/.*|REACHED)")
 
 
-class _File:
+class File:
     __slots__ = ("content", "dropped", "durable", "is_new")
 
-    def __init__(self) -> None:
-        self.content = bytearray()
-        self.durable = b""
+    def __init__(self, content: bytes | bytearray = b"", durable: bytes = b"") -> None:
+        self.content = bytearray(content)
+        self.durable = durable
         self.dropped: list[tuple[int, int]] = []
         self.is_new = True
 
@@ -85,8 +85,8 @@ class _File:
         return bytes(content)
 
 
-Names = dict[str, _File | None]  # None stands for a directory
-Change = tuple[str, str, _File | None]  # "link" or "unlink", the path, and the file
+Names = dict[str, File | None]  # None stands for a directory
+Change = tuple[str, str, File | None]  # "link" or "unlink", the path, and the file
 
 
 class SimulatedDisk:
@@ -102,10 +102,10 @@ class SimulatedDisk:
         # Maps each unreadable path to True for short reads, or to False for I/O errors.
         self.unreadable: dict[str, bool] = {}
         self._rng = rng
-        self._names: Names = {}
-        self._durable: Names = {}
-        self._changes: list[list[Change]] = []
-        self._is_locked = False
+        self.now: Names = {}
+        self.durable: Names = {}
+        self.pending: list[list[Change]] = []
+        self.locked = False
 
     # ---- faults
 
@@ -114,22 +114,22 @@ class SimulatedDisk:
 
         If a failed fsync left data only in the page cache, that data may also be lost now.
         """
-        self._is_locked = False
+        self.locked = False
         for _, file in self._files():
             if file.dropped and self._rng.random() < 0.5:
                 file.evict()
 
     def lose_power(self) -> None:
-        self._is_locked = False
-        names = dict(self._durable)
-        for changes in self._changes[: self._rng.randint(0, len(self._changes))]:
-            _apply(names, changes)
-        self._names, self._durable, self._changes = names, dict(names), []
+        self.locked = False
+        names = dict(self.durable)
+        for changes in self.pending[: self._rng.randint(0, len(self.pending))]:
+            apply_changes(names, changes)
+        self.now, self.durable, self.pending = names, dict(names), []
         for _, file in self._files():
             file.lose_power(self._rng)
 
     def wipe(self) -> None:
-        self._names, self._durable, self._changes = {}, {}, []
+        self.now, self.durable, self.pending = {}, {}, []
         self.unreadable.clear()
 
     def flip(self, where: str = "") -> None:
@@ -142,15 +142,15 @@ class SimulatedDisk:
             path = self._rng.choice(damageable)[0]
             self.unreadable[path] = self._rng.random() < 0.5
 
-    def _damageable(self, where: str) -> list[tuple[str, _File]]:
+    def _damageable(self, where: str) -> list[tuple[str, File]]:
         return [
             (path, file)
             for path, file in self._files()
             if file.content and path.startswith(where) and DAMAGEABLE.fullmatch(path)
         ]
 
-    def _files(self) -> list[tuple[str, _File]]:
-        return [(path, file) for path, file in sorted(self._names.items()) if file is not None]
+    def _files(self) -> list[tuple[str, File]]:
+        return [(path, file) for path, file in sorted(self.now.items()) if file is not None]
 
     # ---- the storage.disk.Disk interface
 
@@ -167,23 +167,20 @@ class SimulatedDisk:
         return len(self._file(path).content)
 
     def exists(self, path: str) -> bool:
-        return path in self._names
+        return path in self.now
 
     def names(self, path: str) -> list[str]:
-        return sorted(p.rpartition("/")[2] for p in self._names if p.rpartition("/")[0] == path)
+        return sorted(p.rpartition("/")[2] for p in self.now if p.rpartition("/")[0] == path)
 
     def make_dir(self, path: str) -> None:
-        if path not in self._names:
-            self._use_space(path, b" ")
-            self._change([("link", path, None)])
+        if path not in self.now:
+            self._create(path, None)
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         content = b"".join(parts)
-        file = self._names.get(path)
+        file = self.now.get(path)
         if file is None:
-            self._use_space(path, b" ")
-            file = _File()
-            self._change([("link", path, file)])
+            self._create(path, file := File())
         taken = self._bytes_that_fit(content)
         file.rewrite(content[:taken])
         self.unreadable.pop(path, None)
@@ -213,43 +210,47 @@ class SimulatedDisk:
 
     def sync_dir(self, path: str) -> None:
         """Make the pending changes of all directories durable, as a journaling file system does."""
-        for changes in self._changes:
-            _apply(self._durable, changes)
-        self._changes = []
+        for changes in self.pending:
+            apply_changes(self.durable, changes)
+        self.pending = []
 
     def rename(self, before: str, after: str) -> None:
-        moved = [p for p in self._names if p == before or p.startswith(f"{before}/")]
+        moved = [p for p in self.now if p == before or p.startswith(f"{before}/")]
         changes: list[Change] = []
         for path in moved:
             changes.append(("unlink", path, None))
-            changes.append(("link", after + path[len(before) :], self._names[path]))
+            changes.append(("link", after + path[len(before) :], self.now[path]))
             self.unreadable.pop(after + path[len(before) :], None)
         self._change(changes)
 
     def remove(self, path: str) -> None:
-        if path in self._names:
-            file = self._names[path]
+        if path in self.now:
+            file = self.now[path]
             self._free_space(len(file.content) if file is not None else 0)
             self._change([("unlink", path, None)])
 
     def lock(self, path: str) -> None:
-        if self._is_locked:
+        if self.locked:
             raise DirectoryInUseError(
                 f"the simulated data directory {self.name} is in use by another simulated process;"
                 " stop that process first"
             )
-        self._is_locked = True
+        self.locked = True
 
     def close(self) -> None:
-        self._is_locked = False
+        self.locked = False
 
-    def _file(self, path: str) -> _File:
-        file = self._names.get(path)
+    def _file(self, path: str) -> File:
+        file = self.now.get(path)
         if file is None:
             raise MissingFileError(
                 f"{path} is not on the simulated disk {self.name}; check the path"
             )
         return file
+
+    def _create(self, path: str, file: File | None) -> None:
+        self._use_space(path, b" ")
+        self._change([("link", path, file)])
 
     def _bytes_that_fit(self, content: bytes) -> int:
         return len(content) if self.room is None else min(self.room, len(content))
@@ -266,11 +267,11 @@ class SimulatedDisk:
             self.room += size
 
     def _change(self, changes: list[Change]) -> None:
-        _apply(self._names, changes)
-        self._changes.append(changes)
+        apply_changes(self.now, changes)
+        self.pending.append(changes)
 
 
-def _apply(names: Names, changes: list[Change]) -> None:
+def apply_changes(names: Names, changes: list[Change]) -> None:
     for action, path, file in changes:
         if action == "link":
             names[path] = file

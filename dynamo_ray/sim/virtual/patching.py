@@ -14,9 +14,8 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
 from dynamo_ray.server.node import housekeeping
 from dynamo_ray.sim.virtual.computers import Computer, FolderHandle, open_folder
-from dynamo_ray.sim.virtual.network import Stream
-from dynamo_ray.sim.virtual.threads import Answer, Event, Executor, KilledError, Lock, call_in_loop
-from dynamo_ray.sim.virtual.world import EPOCH_S, Process, World
+from dynamo_ray.sim.virtual.threads import Answer, Event, Lock, call_in_loop
+from dynamo_ray.sim.virtual.world import EPOCH_S, Executor, KilledError, Process, World
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.wire.tls import encryption
 
@@ -65,7 +64,7 @@ def _runtime(world: World) -> dict[str, Any]:
     def rng() -> Random:
         return world.stream("nobody") if world.current is None else world.current.rng
 
-    async def connect(host: str, port: int) -> Stream:
+    async def connect(host: str, port: int) -> Any:
         process = _running(world)
         return await process.network.connect(process, host, port)
 

@@ -3,6 +3,10 @@
 The callbacks, timers and threads of all processes share one queue. `World` runs them one at a time,
 in an order that depends only on the seed. `Process.kill` behaves like SIGKILL: no further callback
 of the process runs, no coroutine is cancelled, and no `finally` block runs.
+
+Each thread is a greenlet, so it can be suspended anywhere. It is suspended for a random time at
+every disk call, and whenever it waits for a lock. Meanwhile, event loops and other threads run.
+Different seeds therefore try different interleavings, and a seed that finds a race reproduces it.
 """
 
 # mypy: disable-error-code="override"
@@ -16,21 +20,20 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
 from struct import Struct
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 from zlib import crc32
+
+from greenlet import greenlet  # type: ignore[import-untyped]
 
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
-from dynamo_ray.sim.virtual.threads import KilledError, Threads
 from dynamo_ray.sim.virtual.times import EPOCH_MS, MILLISECOND
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.virtual.network import Network, Stream
 
 T = TypeVar("T")
 EPOCH_S = EPOCH_MS / MILLISECOND
 BOOTED_S = 1000  # the minimum monotonic time, so that subtracting an interval stays above zero
 BLOCK_S_MAX = 3600.0
+START_S = 5e-5  # the maximum delay before a thread starts, or resumes after a wait
 _TIME = Struct("d")
 
 
@@ -237,10 +240,15 @@ class World:
         self._timers.clear()
 
 
+class Sockets(Protocol):
+    def listen(self, process: Process, factory: Any, host: str, port: int, /) -> Any: ...
+    def connect(self, process: Process, host: str, port: int, /) -> Any: ...
+
+
 class Process(asyncio.AbstractEventLoop):
     """A simulated process: an asyncio event loop with only the methods that dynamo_ray uses."""
 
-    network: Network
+    network: Sockets
 
     def __init__(self, world: World, name: str, host: str) -> None:
         self.world = world
@@ -268,7 +276,7 @@ class Process(asyncio.AbstractEventLoop):
         if (compiled := module()) is not None:
             self.inline_server = compiled.InlineServer(runtime.monotonic, runtime.wall_ms)
 
-    def open_inline(self, connection: Any, stream: Stream) -> Any:
+    def open_inline(self, connection: Any, stream: Any) -> Any:
         if self.inline_server is not None and (compiled := module()) is not None:
             stream.inline = compiled.InlineConnection(
                 self.inline_server, connection, stream.write_some
@@ -382,3 +390,163 @@ class Process(asyncio.AbstractEventLoop):
 
     def is_closed(self) -> bool:
         return self.is_dead
+
+
+class KilledError(BaseException):
+    """Raised in a thread or callback of a killed simulated process, to unwind its stack."""
+
+
+class Thread:
+    def __init__(self, process: Process, action: Callable[[], Any], queue: deque[Thread]) -> None:
+        self.process = process
+        self.future = process.create_future()
+        self.queue = queue
+        self.wakeup: ScheduledCall | None = None
+        """The callback that will resume this thread, or None while it waits with no timeout."""
+        self.result: Any = None
+        self.error: BaseException | None = None
+        self._action = action
+        self._stack = greenlet(self._work)
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._stack)
+
+    @property
+    def is_done(self) -> bool:
+        return bool(self._stack.dead)
+
+    def run(self) -> None:
+        self._stack.switch()
+
+    def suspend(self) -> None:
+        """Suspend this thread until the scheduler resumes it. Must be called from the thread."""
+        assert self._stack.parent is not None
+        self._stack.parent.switch()
+        if self.process.is_dead:
+            raise KilledError
+
+    def _work(self) -> None:
+        try:
+            self.result = self._action()
+        except BaseException as error:
+            self.error = error
+
+
+class Executor:
+    def __init__(self, threads: Threads) -> None:
+        self.queue: deque[Thread] = deque()
+        self._threads = threads
+
+    def run(self, act: Callable[[], Any]) -> Any:
+        loop: Any = asyncio.get_running_loop()
+        return loop.run_in_executor(self, act)
+
+    def stop(self, wait: bool) -> None:
+        if wait:
+            self._threads.wait(lambda: not self.queue, [])
+
+
+class Threads:
+    def __init__(self, world: World) -> None:
+        self.current: Thread | None = None
+        self._world = world
+        self._rng = world.stream("threads")
+        self._running: dict[Thread, None] = {}
+
+    def start(self, process: Process, executor: Executor | None, func: Any, args: Any) -> Any:
+        queue = deque[Thread]() if executor is None else executor.queue
+        thread = Thread(process, lambda: func(*args), queue)
+        queue.append(thread)
+        if len(queue) == 1:
+            self._begin(thread)
+        return thread.future
+
+    def sleep(self, seconds: float) -> None:
+        """Suspend the current thread for `seconds`. Do nothing if called from an event loop."""
+        thread = self.current
+        if thread is not None:
+            thread.wakeup = self._world.after(seconds, None, self._resume, thread)
+            thread.suspend()
+
+    def wait(
+        self, predicate: Callable[[], bool], waiting: list[Thread], timeout_s: float | None = None
+    ) -> bool:
+        """Block until `predicate()` returns True. Return False if the timeout expires first.
+
+        The blocked thread is added to `waiting`. Code that may make `predicate()` true must
+        call `wake(waiting)`. If called from an event loop, this blocks the whole loop.
+        """
+        thread, world = self.current, self._world
+        if thread is None:
+            return predicate() or world.block(predicate, timeout_s)
+        ends_at = None if timeout_s is None else world.now + timeout_s
+        while not predicate():
+            if ends_at is not None and world.now >= ends_at:
+                return False
+            if ends_at is None:
+                thread.wakeup = None
+            else:
+                thread.wakeup = world.at(ends_at, None, self._resume, thread)
+            waiting.append(thread)
+            try:
+                thread.suspend()
+            finally:
+                waiting.remove(thread)
+        return True
+
+    def wake(self, waiting: list[Thread]) -> None:
+        for thread in waiting:
+            if thread.wakeup is not None:
+                thread.wakeup.cancel()
+            self._resume_soon(thread)
+
+    def kill(self, process: Process) -> None:
+        """Terminate the threads of a killed process by raising KilledError in each of them."""
+        for thread in [one for one in self._running if one.process is process]:
+            del self._running[thread]
+            if thread is not self.current and thread.has_begun:
+                self._switch(thread)
+                assert thread.is_done, "a thread kept running after its process was killed"
+
+    def _begin(self, thread: Thread) -> None:
+        self._running[thread] = None
+        self._resume_soon(thread)
+
+    def _resume_soon(self, thread: Thread) -> None:
+        delay_s = START_S * self._rng.random()
+        thread.wakeup = self._world.after(delay_s, None, self._resume, thread)
+
+    def _resume(self, thread: Thread) -> None:
+        process = thread.process
+        if process.is_dead:
+            return
+        if process.is_paused:
+            process.due.append(self._world.entry(None, self._resume, thread))
+            return
+        self._world.enter(process)
+        if thread.has_begun or not thread.future.cancelled():
+            self._switch(thread)
+            if not thread.is_done:
+                return
+        self._running.pop(thread, None)
+        thread.queue.popleft()
+        if thread.queue:
+            self._begin(thread.queue[0])
+        self._world.soon(process, _finish, thread)
+
+    def _switch(self, thread: Thread) -> None:
+        before, self.current = self.current, thread
+        events._set_running_loop(None)  # a worker thread has no running event loop
+        thread.run()
+        events._set_running_loop(self._world.current)
+        self.current = before
+
+
+def _finish(thread: Thread) -> None:
+    if thread.future.cancelled():
+        return
+    if thread.error is not None:
+        thread.future.set_exception(thread.error)
+    else:
+        thread.future.set_result(thread.result)

@@ -1,6 +1,6 @@
 """Tests of rare cases in slot transfers, at the source and at the target.
 
-Cases that random simulation finds quickly are in tests/sim/test_guards.py.
+Cases that random simulation finds quickly are in tests/sim/guards/.
 
 Rules proven-copies, joint-removal, same-ring and sealed-handover.
 """

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 
@@ -20,8 +19,8 @@ from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
+from tests.support.guards import MS, Guard
 
-MS = 1000
 # Nodes stop just as they mint (faults.draw_slow_mints), so that many puts are minted twice.
 HOT = Plan(
     clients=0,
@@ -40,18 +39,6 @@ HOT = Plan(
 )
 NO_COMPACTIONS = replace(HOT, small_bytes=0)
 UNNAMED = Dot(b"unnamed", 0)
-
-
-@dataclass(frozen=True)
-class Guard:
-    rule: str
-    name: str
-    remove: Callable[[pytest.MonkeyPatch], None]
-    plan: Plan = HOT
-    checker: str = "reads_match_model"
-
-    def __str__(self) -> str:
-        return f"rule {self.rule}: {self.name}"
 
 
 def entries_are_named_by_their_own_put(patch):
@@ -122,49 +109,55 @@ GUARDS = (
         "entries are named by a reservation, not by the dot of their own put",
         entries_are_named_by_their_own_put,
         NO_COMPACTIONS,
+        schedule=None,
+        caught_by=("reads_match_model",),
     ),
     Guard(
-        "one-name", "a compaction does not count reservations as seen", reservations_count_as_seen
+        "one-name",
+        "a compaction does not count reservations as seen",
+        reservations_count_as_seen,
+        HOT,
+        schedule=None,
+        caught_by=("reads_match_model",),
     ),
     Guard(
         "lasting-removals",
         "a compaction forgets a writer id only after the key's clock was pruned",
         writers_are_forgotten_at_once,
+        HOT,
+        schedule=None,
+        caught_by=("reads_match_model",),
     ),
     Guard(
         "known-outcomes",
         "a change of a shared value whose compaction may have been applied is reported as unknown",
         timeouts_of_compactions_are_reported_as_failures,
         replace(HOT, w=3, timeout_ms=300),
-        "failures_invisible",
+        schedule=None,
+        caught_by=("failures_invisible",),
     ),
     Guard(
         "ordered-changes",
         "a combined change removes only what the changes before it have added",
         batches_ignore_the_order_of_their_changes,
         replace(HOT, burst_share=0.5, shared_kinds=("dict",)),
+        schedule=None,
+        caught_by=("reads_match_model",),
     ),
     Guard(
         "known-outcomes",
         "every change of a batch that may have been applied is reported as unknown",
         only_the_first_caller_learns_that_a_batch_may_be_applied,
         replace(HOT, w=3, timeout_ms=300, burst_share=0.5),
-        "failures_invisible",
+        schedule=None,
+        caught_by=("failures_invisible",),
     ),
 )
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_shared_values_are_right_only_with_their_guard(guard, first_seed):
-    def fails(seed):
-        verdicts = run_seed(seed, guard.plan, ladder=False).verdicts
-        return any(one.checker == guard.checker and not one.ok for one in verdicts)
-
-    with pytest.MonkeyPatch.context() as patch:
-        guard.remove(patch)
-        seed = first_seed(fails)
-    result = run_seed(seed, guard.plan)
-    assert result.ok, result.report()
+    guard.check(first_seed)
 
 
 def test_naming_entries_by_their_own_put_fails_only_if_puts_are_minted_twice(monkeypatch):

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 
@@ -20,8 +19,8 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
+from tests.support.guards import MS, Guard
 
-MS = 1000
 HOT = Plan(
     clients=1,
     operations=15,
@@ -49,19 +48,6 @@ ANSWERS_ARE_HELD = tuple(
     for node in ("n1", "n2", "n3")
     for coordinator in ("c1", "c2")
 )
-
-
-@dataclass(frozen=True)
-class Guard:
-    rule: str
-    name: str
-    remove: Callable[[pytest.MonkeyPatch], None]
-    plan: Plan = HOT
-    schedule: tuple[Fault, ...] = ()
-    checker: str = "linearizable"
-
-    def __str__(self) -> str:
-        return f"rule {self.rule}: {self.name}"
 
 
 def writes_are_unconditional(patch):
@@ -131,58 +117,66 @@ GUARDS = (
         "conditional-commands",
         "a command's write requires the version that it has read",
         writes_are_unconditional,
+        HOT,
+        caught_by=("linearizable",),
     ),
     Guard(
         "conditional-commands",
         "a command whose write is refused runs again",
         refused_writes_count_as_done,
+        HOT,
+        caught_by=("linearizable",),
     ),
     Guard(
         "conditional-commands",
         "a command uses only a read that was sent after it arrived",
         jobs_join_reads_in_flight,
         SLOW,
+        caught_by=("linearizable",),
     ),
     Guard(
         "conditional-commands",
         "a plain GET uses only a read that was sent after it arrived",
         plain_gets_join_reads_in_flight,
         SLOW,
+        caught_by=("linearizable",),
     ),
-    Guard("conditional-commands", "EXEC checks the watched key", watch_is_not_checked),
+    Guard(
+        "conditional-commands",
+        "EXEC checks the watched key",
+        watch_is_not_checked,
+        HOT,
+        caught_by=("linearizable",),
+    ),
     Guard(
         "conditional-commands",
         "EXEC notices that an absent key was written and deleted",
         absent_keys_have_one_revision,
         replace(HOT, exact_keys=4, operations=40, redis_clients=2),
-        checker="watches_notice",
+        caught_by=("watches_notice",),
     ),
     Guard(
         "known-outcomes",
         "a Redis command whose write may have been applied is not run again",
         unknown_writes_are_retried,
-        schedule=ANSWERS_ARE_HELD,
+        HOT,
+        ANSWERS_ARE_HELD,
+        caught_by=("linearizable",),
     ),
     Guard(
         "known-outcomes",
         "a Redis command that may have been applied is reported as UNKNOWN",
         unknown_is_reported_as_not_done,
-        schedule=ANSWERS_ARE_HELD,
+        HOT,
+        ANSWERS_ARE_HELD,
+        caught_by=("linearizable",),
     ),
 )
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_redis_commands_are_right_only_with_their_guard(guard, first_seed):
-    def fails(seed):
-        verdicts = run_seed(seed, guard.plan, guard.schedule, ladder=False).verdicts
-        return any(one.checker == guard.checker and not one.ok for one in verdicts)
-
-    with pytest.MonkeyPatch.context() as patch:
-        guard.remove(patch)
-        seed = first_seed(fails)
-    result = run_seed(seed, guard.plan, guard.schedule)
-    assert result.ok, result.report()
+    result = guard.check(first_seed)
     assert result.exact.by_redis > (5 if guard.schedule else guard.plan.operations)
     assert not result.exact.undecided
 

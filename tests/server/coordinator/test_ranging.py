@@ -119,15 +119,15 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             client = await filled(cluster)
-            judge = nodes.NodeServer._check_envelope
+            judge = nodes.check_envelope
             old = [cluster.nodes["n1"]]
 
-            def as_before(self: Any, connection: Any, kind: int, fields: Any) -> Refused | None:
-                if kind == Range.KIND and self in old:
+            def as_before(connection: Any, kind: int, fields: Any) -> Refused | None:
+                if kind == Range.KIND and any(connection in n.listener.connections for n in old):
                     return Refused(Code.BAD_REQUEST, "not a request to a storage node")
-                return judge(self, connection, kind, fields)
+                return judge(connection, kind, fields)
 
-            monkeypatch.setattr(nodes.NodeServer, "_check_envelope", as_before)
+            monkeypatch.setattr(nodes, "check_envelope", as_before)
             assert [key async for key in client.keys("user:")] == KEYS
             old.append(cluster.nodes["n2"])
             with pytest.raises(UnavailableError, match="2 nodes run an earlier release and"):

@@ -158,10 +158,10 @@ def test_overwrites_never_fill_a_small_disk(
             client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
             for _ in range(80):
                 await client.put_many({f"key:{i}": bytes(20_000) for i in range(50)})
-                assert admission(node.storage._disk)[0] > 0
+                assert admission(node.storage.disk)[0] > 0
             assert node.status()["snapshot"]["generation"] >= 2 and node.status()["lacks"] == ""
             remembered = len(node.node.replica.puts)
-            kept = load_puts(node.storage._disk)
+            kept = load_puts(node.storage.disk)
             assert 1000 < len(kept) <= remembered
             await cluster.kill_all()
             await cluster.start_all()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,7 +20,9 @@ from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node import server as node_module
-from dynamo_ray.server.node.server import INLINE_BYTES, NodeServer
+from dynamo_ray.server.node.fast_path import NodeFastPath
+from dynamo_ray.server.node.log_driver import INLINE_BYTES
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.storage import disk as disk_module
 from dynamo_ray.storage.errors import SyncFailedError
 from tests.core.node.test_node import new_keys
@@ -32,7 +35,7 @@ ONE = {"nodes": 1, "coordinators": 1}
 def hold_log(node: NodeServer) -> runtime.Event:
     """Block the node's log thread until the returned event is set."""
     held = runtime.Event()
-    node.spawn(node.run_on_writer(held.wait, 30))
+    node.spawn(node.log.run(held.wait, 30))
     return held
 
 
@@ -59,11 +62,11 @@ def test_put_waits_for_fsync_at_durability_synced(
             read = asyncio.ensure_future(client.get("key"))
             await until(begun.is_set)
             more = [asyncio.ensure_future(client.put(f"key:{i}", b"x")) for i in range(50)]
-            await until(lambda: cluster.nodes["n1"].wants_sync)
+            await until(lambda: cluster.nodes["n1"].log.wants_sync)
             assert not put.done()
             gate.set()
             await asyncio.gather(put, read, *more)
-            assert not cluster.nodes["n1"].wants_sync, "a put was answered before its fsync"
+            assert not cluster.nodes["n1"].log.wants_sync, "a put was answered before its fsync"
 
     run(story())
 
@@ -79,7 +82,7 @@ def test_node_learns_of_an_fsync_that_no_reply_waited_for(tmp_path: Path) -> Non
             partition = next(at for at, states in enumerate(replica.maps) if states)
             replica.delete(partition, b"key", b"", changes)
             server.perform([replica.record(changes)])
-            server._log.process()
+            server.log.process()
             server.storage.sync()  # as an fsync does that began for an earlier record
             assert replica.queue.pending_at([b"key"])
             await until(lambda: not replica.queue.pending_at([b"key"]), 5)
@@ -142,7 +145,7 @@ def test_log_is_fsynced_in_background_at_durability_written(tmp_path: Path) -> N
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
-            await until(lambda: not cluster.nodes["n1"].wants_sync, 3)
+            await until(lambda: not cluster.nodes["n1"].log.wants_sync, 3)
 
     run(story())
 
@@ -165,7 +168,7 @@ def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
             await until(lambda: "a defect" in caplog.text, 5)
             monkeypatch.undo()
             await client.put("key", b"y")
-            await until(lambda: not server.wants_sync, 5)
+            await until(lambda: not server.log.wants_sync, 5)
 
     run(story())
 
@@ -401,7 +404,7 @@ def test_a_failed_fsync_ends_the_node(
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
-            store = cluster.nodes["n1"].storage._store
+            store = cluster.nodes["n1"].storage.store
 
             def fail(*_: Any) -> Any:
                 raise SyncFailedError("log", "the test says so")
@@ -481,10 +484,11 @@ def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> Non
             await (await cluster.connect()).put("key", b"x")
             _count(node, in_threads)
             asking: Any = SimpleNamespace(reply_frames=replies.append, reply_now=replies.append)
+            fast_path = NodeFastPath(node, Mock(), node.log, node.housekeeping, node._dispatch)
             size = INLINE_BYTES // 105
             for rows, is_large in ((100, False), (110, True)):
                 changes = new_keys(0, {b"%d" % row: bytes(size) for row in range(rows)})
-                node.on_fast_path(asking, FastResults(b"", [], b"answer", [1], changes))
+                fast_path._log_and_reply(asking, FastResults(b"", [], b"answer", [1], changes))
                 assert bool(replies) is not is_large
                 await until(lambda: replies)
                 assert replies.pop() == b"answer" and bool(in_threads) is is_large
@@ -500,4 +504,4 @@ def _count(node: NodeServer, calls: list[int]) -> None:
             calls.append(len(batch))
         return real(batch)
 
-    node._log._write = append
+    node.log._write = append

@@ -85,7 +85,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     server.node = SimpleNamespace(on_votes_synced=confirmed.append)
     server.save_view = lambda view: asyncio.sleep(0, True)
     server.perform = lambda effects: None
-    return ExactKeyDriver(server, registers)
+    return ExactKeyDriver(server, server, registers)
 
 
 def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:

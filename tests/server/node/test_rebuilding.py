@@ -123,8 +123,8 @@ def test_doubt_is_cleared_only_after_appends_in_progress(tmp_path: Path) -> None
         async with Loopback(tmp_path, nodes=3) as cluster:
             server = cluster.nodes["n1"]
             held = runtime.Event()
-            appending = asyncio.create_task(server.run_on_writer(held.wait, 30))
-            proof = asyncio.create_task(server.clear_doubt(frozenset({0})))
+            appending = asyncio.create_task(server.log.run(held.wait, 30))
+            proof = asyncio.create_task(server.log.clear_doubt(frozenset({0})))
             await asyncio.sleep(0.05)
             assert not appending.done() and not proof.done()
             held.set()

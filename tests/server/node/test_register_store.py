@@ -22,7 +22,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA
-from dynamo_ray.server.node import snapshots, storage
+from dynamo_ray.server.node import durable_log, snapshots
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
@@ -98,7 +98,7 @@ class Home:
     def start(self, first_start: bool = True) -> RegisterStore:
         """Open the register store as a node does, after its main storage has been opened."""
         args = self.config, self.member, str(self.folder), first_start, RecoveryProgress("n1")
-        open_storage(*args).abandon()
+        open_storage(*args).disk.close()
         store = open_registers(str(self.folder), self.config, self.member)
         store.on_synced = self.on_synced
         store.on_failed = self.failures.append
@@ -528,7 +528,7 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a restart the store has exactly the same registers, and the log is short."""
-    monkeypatch.setattr(storage, "SNAPSHOT_BYTES", 100_000)
+    monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 100_000)
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 32)
     rng = random.Random(2)
 
@@ -558,7 +558,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
     home: Home, disk: type[Watched], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the append of a change that the snapshot contains fails, the snapshot is discarded."""
-    monkeypatch.setattr(storage, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
     real, copied_at = snapshots.copy_slice, list[int]()
 
     def change_and_copy(store: Any, partition: int, keys: list[bytes]) -> Any:
@@ -596,7 +596,7 @@ def _manifests(home: Home) -> list[Path]:
 def test_closing_register_store_discards_its_unfinished_snapshot(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
     monkeypatch.setattr(snapshots, "pause_after", lambda took_s, cpu_s, size: 5.0)
 
     async def story() -> None:

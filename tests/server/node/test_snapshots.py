@@ -6,7 +6,6 @@ import asyncio
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +14,7 @@ from dynamo_ray.core.repair.pace import BYTES_PER_SECOND, MAX_PAUSE_S, pause_aft
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node import snapshots, storage
+from dynamo_ray.server.node import durable_log, snapshots
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.snapshots import copy_slice
 from dynamo_ray.storage.codec import Columns
@@ -32,8 +31,8 @@ def in_last_snapshot(node: NodeServer, partitions: int = 1) -> dict[bytes, tuple
     held: dict[bytes, tuple[bytes, bytes]] = {}
     for partition in range(partitions):
         path = file_path(number, partition)
-        if node.storage._disk.exists(path):
-            _, keys, states, hints = read_arrow(node.storage._disk.read(path))
+        if node.storage.disk.exists(path):
+            _, keys, states, hints = read_arrow(node.storage.disk.read(path))
             held |= {
                 k: (s, h) for k, s, h in zip(keys, states, hints, strict=True) if s is not None
             }
@@ -222,7 +221,7 @@ def test_snapshot_is_taken_by_age_only_after_new_appends(
 def test_snapshot_is_taken_when_the_log_is_large(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage, "SNAPSHOT_BYTES", 200_000)
+    monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 200_000)
 
     async def story() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=4)
@@ -356,9 +355,8 @@ def test_snapshot_gives_up_if_the_event_loop_does_not_answer(
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put("key", b"x")
-            taking: Any = snapshots.NodeSnapshotTask(node)
-            monkeypatch.setattr(taking, "_run_callback", lambda look, seen: None)
-            assert "half a minute" in (await taking.take())["problem"]
+            monkeypatch.setattr(snapshots.SnapshotTask, "_run_callback", lambda *_: None)
+            assert "half a minute" in (await node.snapshot())["problem"]
 
     run(story())
 

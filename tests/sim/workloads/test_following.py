@@ -153,7 +153,7 @@ def test_replaced_node_returns_with_a_hint_for_a_collected_key(is_noticed, monke
         write(run, 2, key, None)
 
         def holders() -> list[str]:
-            return [node.name for node in cluster.nodes if key in node.kept]
+            return [node.name for node in cluster.nodes if key in node.witness.kept]
 
         assert cluster.run(30, lambda: holders() == ["n4"]) and old.replica.hints.of(key)
         if not is_noticed:  # as if the process had been suspended until it has reconnected

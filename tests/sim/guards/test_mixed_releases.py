@@ -6,36 +6,16 @@ upgraded, rolled back, and upgraded again together with all others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-
 import pytest
 
 from dynamo_ray.core.membership.levels import Level, Levels
 from dynamo_ray.core.membership.membership import MemberRecord
-from dynamo_ray.server.feature_levels import NodeFeatureNegotiation
+from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.run import Run
-
-MS = 1000
-Patch = pytest.MonkeyPatch
-
-
-@dataclass(frozen=True)
-class Guard:
-    """A safeguard, with the patch that removes it, the faults to inject and the expected error."""
-
-    name: str
-    remove: Callable[[Patch], None]
-    says: str
-    schedule: Sequence[Fault]
-
-    def __str__(self) -> str:
-        return self.name
-
+from tests.support.guards import MS, Guard, Patch
 
 MIXED = Plan(
     clients=2,
@@ -66,8 +46,8 @@ UPGRADE_WITH_CRASHES = (
 def deltas_at_once(patch: Patch) -> None:
     begin = NodeFeatureNegotiation.__init__
 
-    def logs_them(self: NodeFeatureNegotiation, server: NodeServer) -> None:
-        begin(self, server)
+    def logs_them(self: NodeFeatureNegotiation, server: NodeServer, *more: object) -> None:
+        begin(self, server, *more)
         server.node.replica.delta_threshold = 0
 
     patch.setattr(NodeFeatureNegotiation, "__init__", logs_them)
@@ -90,46 +70,40 @@ def longer_rows(patch: Patch) -> None:
 
 GUARDS = (
     Guard(
+        "",
         "no deltas are logged while a node may be rolled back to release 0.1",
         deltas_at_once,
-        "deltas",
+        MIXED,
         UPGRADE_WITH_ROLLBACK,
+        says="deltas",
     ),
     Guard(
+        "",
         "a feature is enabled only when all nodes support it",
         every_level_supported,
-        "begins with",
+        MIXED,
         UPGRADE_WITH_ROLLBACK,
+        says="begins with",
     ),
     Guard(
+        "",
         "no node votes on exact keys until all nodes support them",
         votes_at_once,
-        "votes on exact keys with",
+        MIXED,
         UPGRADE_WITH_CRASHES,
+        says="votes on exact keys with",
     ),
     Guard(
+        "",
         "earlier releases can still decode views",
         longer_rows,
-        "a view that it cannot read",
+        MIXED,
         UPGRADE_WITH_ROLLBACK,
+        says="a view that it cannot read",
     ),
 )
 
 
-def violations(guard: Guard, seed: int) -> list[str]:
-    """Run the guard's faults with one seed and return the descriptions of all violations."""
-    with Run(seed, MIXED, guard.schedule) as simulation:
-        simulation.begin()
-        if simulation.history.violations:  # a broken cluster would take minutes to time out
-            return [one.text for one in simulation.history.violations]
-        simulation.work()
-        simulation.heal()
-        return [text for verdict in simulation.result().verdicts for text in verdict.evidence]
-
-
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard, first_seed) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        guard.remove(patch)
-        seed = first_seed(lambda seed: any(guard.says in text for text in violations(guard, seed)))
-    assert violations(guard, seed) == []
+    guard.check(first_seed)

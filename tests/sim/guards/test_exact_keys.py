@@ -1,14 +1,13 @@
 """Tests that removing any safeguard of exact keys produces a non-linearizable history.
 
-As in test_guards.py, each test patches a guard out of the production code and injects a few faults
+Each test patches a guard out of the production code and injects a few faults
 at the owners of one key. tests/core/exact/ checks the same rules on the state machines alone. These
 runs add coordinators, logs and client retries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -23,26 +22,8 @@ from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.run import Run, run_seed
-
-MS = 1000
-Roles = tuple[str, ...]
-Patch = pytest.MonkeyPatch
-
-
-@dataclass(frozen=True)
-class Guard:
-    """A safeguard of a rule, with the patch that removes it and the scenario that then fails."""
-
-    rule: str
-    name: str
-    remove: Callable[[Patch], None]
-    plan: Plan
-    schedule: Callable[[Roles], list[Fault]]
-
-    def __str__(self) -> str:
-        return f"rule {self.rule}: {self.name}"
-
+from dynamo_ray.sim.run import run_seed
+from tests.support.guards import MS, Guard, Patch, Roles
 
 HOT = Plan(
     clients=1,
@@ -122,10 +103,11 @@ def coordinators_crash(roles: Roles) -> list[Fault]:
 GUARDS = (
     Guard(
         "one-vote-history",
-        "an heir copies votes from enough owners to overlap with every majority",
+        "a recovering acceptor copies votes from enough owners to overlap with every majority",
         one_is_enough,
         replace(HOT, real_storage=True),
         one_owner_misses_writes_and_another_loses_its_disk,
+        ("linearizable",),
     ),
     Guard(
         "one-promise",
@@ -133,10 +115,11 @@ GUARDS = (
         promises_are_not_kept,
         SLOW,
         first_owner_is_paused_three_times,
+        ("linearizable",),
     ),
     Guard(
         "agreed-reads",
-        "a quorum read needs equal readings from a majority",
+        "a quorum read needs equal replies from a majority",
         first_reading_is_trusted,
         replace(
             HOT,
@@ -145,6 +128,7 @@ GUARDS = (
             link_quality=LinkQuality(slow_share=0.1, slow_us=60 * MS),
         ),
         lambda roles: [],
+        ("linearizable",),
     ),
     Guard(
         "fsynced-votes",
@@ -152,6 +136,7 @@ GUARDS = (
         votes_do_not_wait,
         replace(HOT, sync_us=20 * MS, operations=30),
         both_owners_that_voted_lose_power,
+        ("linearizable",),
     ),
     Guard(
         "known-outcomes",
@@ -159,26 +144,14 @@ GUARDS = (
         operation_ids_forgotten,
         HOT,
         coordinators_crash,
+        ("linearizable",),
     ),
 )
 
 
-def found_by(guard: Guard, seed: int) -> set[str]:
-    """Run the guard's scenario with one seed and return the names of the checkers that fail."""
-    with Run(seed, guard.plan, ()) as run:
-        run.schedule = tuple(guard.schedule(run.cluster.preference_list(run.exact.keys[0])))
-        run.begin()
-        run.work()
-        run.heal()
-        return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
-
-
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_history_is_linearizable_only_with_its_guard(guard: Guard, first_seed) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        guard.remove(patch)
-        seed = first_seed(lambda seed: "linearizable" in found_by(guard, seed))
-    assert found_by(guard, seed) == set()
+    guard.check(first_seed)
 
 
 @pytest.mark.parametrize("seed", range(5))

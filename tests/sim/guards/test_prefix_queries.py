@@ -1,13 +1,12 @@
 """Tests that removing any safeguard of prefix queries produces a wrong page of keys.
 
-As in test_guards.py, each test patches a guard out of the production code and injects a few faults
+Each test patches a guard out of the production code and injects a few faults
 at the owners of one key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -19,26 +18,7 @@ from dynamo_ray.core.scan import ranging
 from dynamo_ray.core.scan.ranging import PrefixListing
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.run import Run
-
-MS = 1000
-Roles = tuple[str, ...]
-Patch = pytest.MonkeyPatch
-
-
-@dataclass(frozen=True)
-class Guard:
-    """A prefix query safeguard, the patch that removes it, and the scenario that then fails."""
-
-    name: str
-    remove: Callable[[Patch], None]
-    plan: Plan
-    schedule: Callable[[Roles], list[Fault]]
-    caught_by: str = "keys_found"
-
-    def __str__(self) -> str:
-        return self.name
-
+from tests.support.guards import MS, Guard, Patch, Roles
 
 HOT = Plan(
     clients=3,
@@ -180,71 +160,89 @@ def the_earlier_vote(patch: Patch) -> None:
 
 
 GUARDS = (
-    Guard("R owners of each partition must reply", one_is_enough, HOT, two_owners_crash),
     Guard(
+        "",
+        "R owners of each partition must reply",
+        one_is_enough,
+        HOT,
+        two_owners_crash,
+        ("keys_found",),
+    ),
+    Guard(
+        "",
         "an owner that doubts a partition does not count towards R",
         nothing_doubted,
         HOT,
         two_owners_lose_power,
+        ("keys_found",),
     ),
     Guard(
+        "",
         "a node refuses a query that assumes a different ring",
         epoch_not_checked,
         MOVING,
         sole_owner_leaves,
+        ("keys_found",),
     ),
     Guard(
-        "the owners' states of a key are merged", any_value_counts, HOT, owners_miss_writes_in_turn
+        "",
+        "the owners' states of a key are merged",
+        any_value_counts,
+        HOT,
+        owners_miss_writes_in_turn,
+        ("keys_found",),
     ),
     Guard(
+        "",
         "the merged page ends where the first of the nodes' pages ends",
         up_to_the_longest_page,
         SPREAD,
         no_fault,
+        ("keys_found",),
     ),
-    Guard("no key is skipped between two pages", ends_with_the_limit, SPREAD, no_fault),
     Guard(
+        "",
+        "no key is skipped between two pages",
+        ends_with_the_limit,
+        SPREAD,
+        no_fault,
+        ("keys_found",),
+    ),
+    Guard(
+        "",
         "a page does not repeat the last key of the previous page",
         from_the_key_itself,
         HOT,
         no_fault,
+        ("keys_found",),
     ),
     Guard(
+        "",
         "a node sends a page only after the data in it is logged",
         pages_do_not_wait,
         replace(HOT, append_us=20 * MS),
         no_fault,
-        "no_breach",
+        ("no_breach",),
     ),
     Guard(
+        "",
         "an owner that lacks votes does not count in a query for exact keys",
         all_have_votes,
         REAL,
         one_owner_misses_writes_and_another_loses_its_disk,
+        ("keys_found",),
     ),
     Guard(
+        "",
         "if two owners disagree on an exact key, the later vote wins",
         the_earlier_vote,
         EXACT,
         owners_miss_writes_in_turn,
+        ("keys_found",),
     ),
 )
 
 
-def found_by(guard: Guard, seed: int) -> set[str]:
-    """Run the guard's scenario with one seed and return the names of the checkers that fail."""
-    with Run(seed, guard.plan, ()) as run:
-        key = run.exact.keys[0] if guard.plan.exact_clients else run.keys[0]
-        run.schedule = tuple(guard.schedule(run.cluster.preference_list(key)))
-        run.begin()
-        run.work()
-        run.heal()
-        return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
-
-
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_without_its_guard_a_page_is_wrong_and_with_it_none_is(guard: Guard, first_seed) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        guard.remove(patch)
-        seed = first_seed(lambda seed: guard.caught_by in found_by(guard, seed))
-    assert found_by(guard, seed) == set()
+    guard.check(first_seed)

@@ -1,0 +1,195 @@
+"""A write-ahead log with snapshots. A node has one for ordinary keys and one for exact keys.
+
+A write that fails, as on a full disk, is reported to the caller and may be retried. A failed fsync
+ends the process. The methods block; the caller decides in which thread they run.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn, TypeVar
+
+from dynamo_ray.core.messages.effects import Persist, PersistVotes
+from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.core.node.space import DiskSpace
+from dynamo_ray.process import runtime
+from dynamo_ray.storage.codec import Columns
+from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.errors import (
+    AppendFailedError,
+    StorageError,
+    SyncFailedError,
+)
+from dynamo_ray.storage.recovered import Recovery
+from dynamo_ray.storage.snapshot import SnapshotWriter
+from dynamo_ray.storage.store import Store
+
+SNAPSHOT_BYTES = 64 * 1024 * 1024
+T = TypeVar("T")
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class DurableLog:
+    """The log of a `store` that has been recovered with the result `found`.
+
+    Snapshots are normally `snapshot_s` seconds apart. If recovery found damaged files, the first is
+    due at once. A long log makes one due early, but no sooner than `min_gap_s` after the last.
+    """
+
+    def __init__(
+        self, disk: RealDisk, store: Store, found: Recovery, snapshot_s: float, min_gap_s: float = 0
+    ) -> None:
+        self.disk, self.store = disk, store
+        self.appended = 0
+        """The position of the last appended record, as the state machine numbered it."""
+        self.fsyncs = Histogram()
+        self.last_fsync_s = 0.0
+        self._sync_lock = runtime.Lock()
+        self._is_closed = False
+        self._snapshot_s, self._min_gap_s = snapshot_s, min_gap_s
+        self._snapshot_at = runtime.monotonic()
+        self._was_damaged = found.suspect or bool(found.quarantined)
+        # The end of the log if the last snapshot covers all of it; else -1.
+        self._covered_to = store.position if not found.frames else -1
+
+    def append(self, batch: Sequence[Persist | PersistVotes]) -> AppendFailedError | None:
+        """Append all these records and return None, or return the error that prevented it."""
+        try:
+            self.store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
+        except AppendFailedError as error:
+            _log.error("%s", error)
+            return error
+        except Exception as error:
+            # After a failed fsync or an unexpected error, the log may lack data that is in memory.
+            # Continuing could acknowledge writes that are not persisted (rule durable-release).
+            end_process(error)
+        self.appended = batch[-1].position
+        return None
+
+    def sync(self) -> None:
+        """Fsync everything appended to the log so far. If the fsync fails, the process exits."""
+        with self._sync_lock:
+            if self._is_closed:  # closing has synced everything
+                return
+            began = runtime.monotonic()
+            try:
+                self.store.sync()
+            except Exception as error:
+                end_process(error)
+            self.last_fsync_s = runtime.monotonic() - began
+            self.fsyncs.observe(self.last_fsync_s)
+
+    def new_incarnation(self, now_ms: int) -> bytes:
+        """Make the recovered data durable, and save and return a new incarnation id.
+
+        This must precede the first append (rule fresh-ids). Returns b"" if saving fails.
+        """
+        try:
+            return durably(self.store.new_incarnation, now_ms, runtime.random_bytes(8))
+        except StorageError as error:
+            _log.error("could not write a new incarnation: %s", error)
+            return b""
+
+    def proved(self, partitions: frozenset[int]) -> bool:
+        """Record on disk that these partitions are no longer doubted. Return False on failure."""
+        return try_write("the end of a rebuild", self.store.proved, partitions)
+
+    def close(self, has_unlogged: bool = False) -> None:
+        """Wait for a running fsync, and close the log.
+
+        Pass `has_unlogged=True` if some acknowledged writes are not in the log. The node then
+        doubts its partitions at the next startup.
+        """
+        with self._sync_lock:
+            self._is_closed = True
+            self.store.close(is_complete=not has_unlogged)
+
+    # ---- snapshots
+
+    @property
+    def log_bytes(self) -> int:
+        return self.store.bytes_since_snapshot
+
+    def space(self, held: int, nodes: int = 1, is_snapshotting: bool = False) -> DiskSpace | None:
+        """Return the disk's free space and this node's space needs, or None if they are unknown.
+
+        `held` is the expected size of a snapshot in bytes, and `nodes` is the number of nodes that
+        share the disk. `is_snapshotting` is True while a snapshot is being written.
+        """
+        room = self.disk.room()
+        if room is None:
+            return None
+        return DiskSpace(*room, held, self.store.log_bytes, self.log_bytes, nodes, is_snapshotting)
+
+    @property
+    def is_snapshot_overdue(self) -> bool:
+        has_new_records = self.store.position > self._covered_to
+        return has_new_records and runtime.monotonic() - self._snapshot_at >= self._snapshot_s
+
+    def wants_snapshot(self, space: DiskSpace | None) -> bool:
+        """Return whether to take a snapshot now, given the disk space and the size of the log."""
+        snapshot_bytes = space.held if space is not None else 0
+        if space is not None and space.free <= snapshot_bytes:
+            return False
+        if self._was_damaged:
+            self._was_damaged = False
+            return True
+        if self.is_snapshot_overdue or (space is not None and space.wants_snapshot):
+            return True
+        is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
+        return is_long and runtime.monotonic() - self._snapshot_at >= self._min_gap_s
+
+    def begin_snapshot(self) -> SnapshotWriter:
+        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
+        self._snapshot_at = runtime.monotonic()
+        return self.store.begin_snapshot()
+
+    def on_snapshot(self, taken: SnapshotWriter) -> None:
+        self._covered_to = taken.position
+
+
+def durably(write: Callable[..., T], *args: Any) -> T:
+    """Call `write`, and end the process if one of its fsyncs fails. Other errors are raised."""
+    try:
+        return write(*args)
+    except SyncFailedError as error:
+        end_process(error)
+
+
+def try_write(what: str, write: Callable[..., None], *args: Any) -> bool:
+    """Call `write` as `durably` does, but log a storage error and return False for it."""
+    try:
+        durably(write, *args)
+    except StorageError as error:
+        _log.error("%s could not be saved: %s", what, error)
+        return False
+    return True
+
+
+def end_process(error: Exception) -> NoReturn:
+    """Log `error` and exit the process. Used after a failed fsync.
+
+    Continuing is unsafe, because the kernel may have dropped the unwritten data, and a second fsync
+    could still report success. After the restart, the node doubts its partitions (rule
+    proven-copies).
+    """
+    text = f"{error}; the node stops now, because it cannot guarantee that data is on disk"
+    _log.critical("%s", text)
+    runtime.end_process(text)
+
+
+def concat_records(batch: Sequence[Persist | PersistVotes]) -> Columns:
+    hints: list[bytes] = []
+    if any(one.hints for one in batch):
+        hints = [hint for one in batch for hint in one.hints or [b""] * len(one.keys)]
+    return Columns(
+        [p for one in batch for p in one.partitions],
+        [key for one in batch for key in one.keys],
+        [state for one in batch for state in one.states],
+        hints,
+    )
+
+
+def size_of(record: Persist | PersistVotes) -> int:
+    return sum(map(len, filter(None, record.states)))

@@ -1,0 +1,72 @@
+"""Validates and parses the requests that a storage node receives."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+from dynamo_ray.core.messages.kinds import COPY, SCAN
+from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
+from dynamo_ray.core.messages.ranges import Range
+from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
+    Compare,
+    CompareSubtrees,
+    Confirm,
+    Copy,
+    CopyWithin,
+    Enumerate,
+    Offer,
+    Reap,
+    Scan,
+)
+from dynamo_ray.core.messages.unions import ExactRequest
+from dynamo_ray.core.messages.watches import Poll
+from dynamo_ray.wire.keys import PEER
+
+# Read-only repair requests. Clients may send them, because they can read all data anyway.
+_READ_ONLY = (Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND)
+_UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, CommitTransfer.KIND)
+_EXACT = tuple(request.KIND for request in get_args(ExactRequest))
+_FOR_CLIENTS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, Poll.KIND)
+NODE_KINDS = (*_FOR_CLIENTS, *_UPKEEP, *_EXACT, *_READ_ONLY)
+
+
+def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
+    """Return a refusal unless this sender may send this kind, with a deadline and an epoch."""
+    if connection.role != PEER and kind not in _READ_ONLY:
+        return Refused(
+            Code.FORBIDDEN,
+            "storage nodes do not accept this request from clients; send it to a coordinator",
+        )
+    is_valid = len(fields) >= 2 and isinstance(fields[0], int) and type(fields[1]) is bytes
+    if kind not in NODE_KINDS or not is_valid:
+        return Refused(
+            Code.BAD_REQUEST,
+            f"the node does not support requests of kind {kind}, or the request is malformed;"
+            " check that the sender and the node run compatible releases",
+        )
+    return None
+
+
+def parse_listing(
+    kind: int, fields: list[Any], partitions: int
+) -> tuple[Copy | CopyWithin | Scan | Refused, bytes | None]:
+    """Return a request for a page of a partition's keys, or a refusal, and the sender's epoch."""
+    prefix = b""
+    if kind == COPY and len(fields) == 4:
+        *fields, prefix = fields
+        if fields[2] is None:  # a request to a stand-in has no epoch
+            del fields[2]
+    arguments: list[Any] = fields if len(fields) in (2, 3) else [None]
+    partition, *rest = arguments
+    is_valid = all(type(one) is bytes for one in (*rest, prefix))
+    if type(partition) is not int or not 0 <= partition < partitions or not is_valid:
+        text = (
+            "the request to list a partition's keys is malformed: it needs a partition number"
+            f" from 0 to {partitions - 1} and a start key"
+        )
+        return Refused(Code.BAD_REQUEST, text), None
+    epoch = rest[1] if len(rest) > 1 else None
+    if prefix:
+        return CopyWithin(partition, rest[0], prefix), epoch
+    return (Scan if kind == SCAN else Copy)(partition, rest[0]), epoch

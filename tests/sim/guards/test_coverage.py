@@ -1,0 +1,60 @@
+"""Tests that the rules for ordinary keys have guards, and that random seeds find them too."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.sim.run import run_seed
+from tests.sim.guards import (
+    test_durability,
+    test_garbage_collection,
+    test_membership,
+    test_repair,
+    test_versions,
+)
+from tests.support.guards import Guard
+
+SUBJECTS = (test_durability, test_versions, test_repair, test_garbage_collection, test_membership)
+GUARDS = tuple(guard for subject in SUBJECTS for guard in subject.GUARDS)
+
+
+def test_every_simulated_rule_has_a_guard() -> None:
+    assert {guard.rule for guard in GUARDS} >= {
+        "persist-first",
+        "fresh-ids",
+        "new-lives",
+        "put-modes",
+        "minimal-contexts",
+        "one-merge",
+        "known-outcomes",
+        "one-event",
+        "durable-release",
+        "proven-copies",
+        "copy-with-hint",
+        "level-triggered",
+        "joint-removal",
+        "dated-versions",
+        "bounded-clocks",
+        "single-writer",
+        "same-ring",
+        "sealed-handover",
+        "checked-bytes",
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0)
+def test_random_seeds_detect_most_removed_guards(capsys: pytest.CaptureFixture[str]) -> None:
+    """Print how many random seeds it takes to detect each removed guard. Most need under 400."""
+    needed = {str(guard): seeds_needed(guard, 400) for guard in GUARDS}
+    with capsys.disabled():
+        for name, seeds in needed.items():
+            print(f"{name:60} {seeds or 'more than 400'}")
+    assert sum(seeds > 0 for seeds in needed.values()) > len(GUARDS) / 2
+
+
+def seeds_needed(guard: Guard, most: int) -> int:
+    """Return how many random seeds run until one fails without the guard, or 0 if none does."""
+    with guard.removed():
+        found = (not run_seed(seed, ladder=False).ok for seed in range(most))
+        return next((at + 1 for at, is_found in enumerate(found) if is_found), 0)

@@ -1,0 +1,384 @@
+"""Mutation tests for the safeguards of tombstones, expiry and clock pruning."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.core.coordination import coordinator, requests
+from dynamo_ray.core.messages.effects import Send
+from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge
+from dynamo_ray.core.messages.repair import (
+    Confirm,
+    Reap,
+)
+from dynamo_ray.core.node import node
+from dynamo_ray.core.repair import (
+    forget,
+    reap,
+    sync,
+)
+from dynamo_ray.core.repair.sync import Comparison
+from dynamo_ray.core.replica import replica
+from dynamo_ray.core.versions.garbage import is_collectable
+from dynamo_ray.core.versions.version import (
+    State,
+    decode,
+    encode,
+    hide_expired,
+    is_expired,
+)
+from dynamo_ray.sim.faults.schedule import Fault
+from dynamo_ray.sim.network import LinkQuality
+from tests.sim.guards.scenarios import (
+    THREE,
+    both,
+    down,
+    no_fault,
+    point,
+)
+from tests.support.guards import MS, Guard, Patch, Roles
+
+REAPING = replace(
+    THREE,
+    clients=2,
+    think_us=500 * MS,
+    timeout_ms=300,
+    timeout_max_s=0.3,
+    linger_s=0.1,
+    grace_s=0.05,
+    delete_share=0.6,
+    context_share=0.2,
+)
+# The hot key is never deleted, so old writers are pruned from its clock.
+PRUNING = replace(REAPING, delete_share=0.0)
+# Several keys that are idle for a while between writes, on a slow network.
+BUSY = replace(
+    REAPING,
+    keys=6,
+    styles=("mixed",) * 6,
+    clients=4,
+    operations=30,
+    think_us=150 * MS,
+    ttl_share=0.5,
+    link_quality=LinkQuality(delay_us=30 * MS),
+)
+
+
+def third_owner_crashes_three_times(roles: Roles) -> list[Fault]:
+    return [down(roles[2], at, 500) for at in (400, 1500, 2600)]
+
+
+def hint_cannot_be_delivered(roles: Roles) -> list[Fault]:
+    """Crash an owner repeatedly and cut its link to its stand-in, so that a hint stays pending."""
+    link = [
+        Fault("cut", a, at_us=0, for_us=9000 * MS, other=b)
+        for a, b in ((roles[1], roles[3]), (roles[3], roles[1]))
+    ]
+    return [*(down(roles[1], at, 500) for at in (100, 1500, 3000)), *link]
+
+
+def second_owner_is_cut_off_from_coordinators(roles: Roles) -> list[Fault]:
+    """Cut the second owner off from coordinators but not from nodes, so that it misses writes."""
+    return [
+        Fault("cut", a, at_us=1200 * MS, for_us=9000 * MS, other=b)
+        for name in ("c1", "c2")
+        for a, b in ((roles[1], name), (name, roles[1]))
+    ]
+
+
+def one_owner_crashes_and_another_is_cut_off(roles: Roles) -> list[Fault]:
+    return [down(roles[0], 300, 400), *second_owner_is_cut_off_from_coordinators(roles)]
+
+
+def owner_and_stand_in_crash(roles: Roles) -> list[Fault]:
+    """Crash an owner, and later its stand-in, which still holds an undelivered hint."""
+    owner, stand_in = roles[1], roles[3]
+    link = [Fault("cut", a, for_us=14_000 * MS, other=b) for a, b in both(owner, stand_in)]
+    return [*link, down(owner, 100, 2000), down(stand_in, 2200, 9000)]
+
+
+def messages_for_tombstone_removal_are_delayed(roles: Roles) -> list[Fault]:
+    """Delay messages from the first owner to the second after each `Confirm`."""
+    return [
+        Fault("cut", roles[0], for_us=110 * MS, other=roles[1], after=(roles[1], "Confirm", count))
+        for count in range(2, 60)
+    ]
+
+
+def writes_to_one_owner_are_delayed(roles: Roles) -> list[Fault]:
+    """Delay messages from one coordinator to the second owner."""
+    return [
+        Fault("cut", "c2", for_us=300 * MS, other=roles[1], after=("c2", "ClientPut", count))
+        for count in range(1, 90, 4)
+    ]
+
+
+def coordinator_is_paused_until_a_tombstone_is_removed(roles: Roles) -> list[Fault]:
+    """Pause a coordinator after it sends a mint, until the nodes have removed the tombstone."""
+    return [point("pause", "c1", "c1", "ClientPut", count, 2600) for count in (1, 3, 5, 7)]
+
+
+def power_loss_during_tombstone_removal(roles: Roles) -> list[Fault]:
+    """Cut the power of one owner when another one receives `Reap`."""
+    return [point("power", roles[1], roles[2], "Reap", count, 100) for count in range(1, 7)]
+
+
+def expired_shown(patch: Patch) -> None:
+    patch.setattr(requests, "visible_state", lambda state, now_ms: state)
+
+
+def expired_dropped(patch: Patch) -> None:
+    def drop(state: bytes, now_ms: int) -> bytes:
+        original = decode(state)
+        kept = tuple(v for v in original.versions if not is_expired(v, now_ms))
+        return encode(State(original.clock, kept))
+
+    patch.setattr(requests, "visible_state", drop)
+
+
+def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch], None]:
+    """Return a patch that makes a node confirm any state wherever `always` returns true."""
+
+    def remove(patch: Patch) -> None:
+        def holds(self: replica.Replica, key: bytes, partition: int, known: bytes) -> bool:
+            return always(self, partition) or original(self, key, partition, known)
+
+        def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
+            with pytest.MonkeyPatch.context() as inside:
+                inside.setattr(forget, "_holds", holds)
+                return confirmed(self, to, message, limit_ms)
+
+        original, confirmed = forget._holds, forget.confirm
+        patch.setattr(node, "confirm", confirm)
+
+    return remove
+
+
+owners_not_asked = _holding(lambda self, partition: partition in self.owned)
+others_not_asked = _holding(lambda self, partition: partition not in self.owned)
+
+
+def changed_state_reaped(patch: Patch) -> None:
+    def reap(self: replica.Replica, to: object, message: Reap) -> object:
+        with pytest.MonkeyPatch.context() as inside:
+            inside.setattr(forget, "_holds", lambda self, key, p, known: key in self.maps[p])
+            return original(self, to, message)
+
+    original = forget.reap
+    patch.setattr(node, "reap", reap)
+
+
+def unreachable_nodes_not_asked(patch: Patch) -> None:
+    def on_tick(
+        self: reap.Reaper, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]
+    ) -> object:
+        everybody = self._members
+        self._members = [member for member in everybody if member not in unreachable]
+        effects = original(self, now_ms, wall_ms, frozenset())
+        self._members = everybody
+        return effects
+
+    original = reap.Reaper.on_tick
+    patch.setattr(reap.Reaper, "on_tick", on_tick)
+
+
+def grace_period_ignored(patch: Patch) -> None:
+    for module in (reap, forget):
+        patch.setattr(
+            module, "is_collectable", lambda state, limit_ms: is_collectable(state, 1 << 62)
+        )
+
+
+def unconfirmed_state_reaped(patch: Patch) -> None:
+    class Same(bytes):
+        def __eq__(self, other: object) -> bool:
+            return True
+
+        __hash__ = bytes.__hash__
+
+    def patched_reap(self: reap.Reaper, batch: reap.ReapBatch) -> object:
+        with pytest.MonkeyPatch.context() as inside:
+            inside.setattr(reap, "digest", lambda state: Same())
+            return original(self, batch)
+
+    original = reap.Reaper._reap
+    patch.setattr(reap.Reaper, "_reap", patched_reap)
+
+
+def operations_never_end(patch: Patch) -> None:
+    patch.setattr(coordinator.Operation, "end", property(lambda self: 1e9, lambda *_: None))
+
+
+def purged_too_soon(patch: Patch) -> None:
+    patch.setattr(
+        reap, "hide_expired", lambda state, now_ms: hide_expired(state, now_ms + 1_000_000)
+    )
+
+
+def asked_once(patch: Patch) -> None:
+    def agreed(self: reap.Reaper) -> reap.ReapBatch:
+        self._confirming.is_confirmed = True
+        return original(self)
+
+    original = reap.Reaper._agreed
+    patch.setattr(reap.Reaper, "_agreed", agreed)
+
+
+def confirmed_before_the_fsync(patch: Patch) -> None:
+    def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
+        (reply,) = original(self, to, message, limit_ms)
+        return [replace(reply, durable=False)]
+
+    original = forget.confirm
+    patch.setattr(node, "confirm", confirm)
+
+
+def fetched_states_merged_late(patch: Patch) -> None:
+    """Keep the states fetched in a comparison and merge them again 1.5 seconds later."""
+
+    def on_fetched(
+        self: sync.AntiEntropy, current: Comparison, question: Fetch, reply: Fetched
+    ) -> Sequence[object]:
+        kept.setdefault(id(self), []).append((self._now_ms, question, reply.states))
+        return original_on_fetched(self, current, question, reply)
+
+    def on_tick(self: sync.AntiEntropy, now_ms: int) -> list[object]:
+        effects: list[object] = list(original_on_tick(self, now_ms))
+        for at_ms, question, states in kept.get(id(self), []):
+            if at_ms + 1_500 <= now_ms and question.keys[0] not in self._replica.maps[0]:
+                late = Merge(question.keys[:1], question.partitions[:1], states[:1])
+                effects.append(Send(self._replica.node, late))
+        return effects
+
+    kept: dict[int, list[tuple[int, Fetch, Sequence[bytes]]]] = {}
+    original_on_fetched, original_on_tick = sync.AntiEntropy._on_fetched, sync.AntiEntropy.on_tick
+    patch.setattr(sync.AntiEntropy, "_on_fetched", on_fetched)
+    patch.setattr(sync.AntiEntropy, "on_tick", on_tick)
+
+
+GUARDS = (
+    Guard(
+        "joint-removal",
+        "a tombstone is removed only if all owners hold the same state",
+        owners_not_asked,
+        replace(REAPING, nodes=3, strict_share=1.0, operations=20),
+        one_owner_crashes_and_another_is_cut_off,
+        ("no_breach", "nothing_revived"),
+    ),
+    Guard(
+        "joint-removal",
+        "a tombstone is not removed while a non-owner holds the key",
+        others_not_asked,
+        replace(REAPING, operations=20),
+        hint_cannot_be_delivered,
+        ("no_breach", "nothing_revived"),
+    ),
+    Guard(
+        "joint-removal",
+        "no tombstone is removed while any node is unreachable",
+        unreachable_nodes_not_asked,
+        replace(REAPING, operations=12, think_us=1000 * MS),
+        owner_and_stand_in_crash,
+        ("no_breach", "nothing_revived"),
+    ),
+    Guard(
+        "joint-removal",
+        "an owner ignores a request to remove a tombstone if the key has since changed",
+        changed_state_reaped,
+        replace(BUSY, partitions=1, link_quality=LinkQuality(kept_by_cut=1.0)),
+        messages_for_tombstone_removal_are_delayed,
+        ("no_breach", "nothing_lost"),
+    ),
+    Guard(
+        "joint-removal",
+        "a tombstone's removal is confirmed again after delayed writes have expired",
+        asked_once,
+        replace(
+            REAPING, operations=60, think_us=100 * MS, link_quality=LinkQuality(kept_by_cut=1.0)
+        ),
+        writes_to_one_owner_are_delayed,
+        ("no_breach", "nothing_revived", "copies_equal"),
+    ),
+    Guard(
+        "joint-removal",
+        "a tombstone is kept for at least `times.grace_s`",
+        grace_period_ignored,
+        replace(REAPING, grace_s=30.0, ttl_share=0.5),
+        no_fault,
+        ("no_breach",),
+    ),
+    Guard(
+        "joint-removal",
+        "the owner that leads a tombstone's removal cancels it if the key changes",
+        unconfirmed_state_reaped,
+        BUSY,
+        no_fault,
+        ("no_breach",),
+    ),
+    Guard(
+        "joint-removal",
+        "a coordinator sends no messages for a request after its final deadline",
+        operations_never_end,
+        replace(
+            REAPING, operations=20, think_us=700 * MS, link_quality=LinkQuality(kept_by_cut=1.0)
+        ),
+        coordinator_is_paused_until_a_tombstone_is_removed,
+        ("nothing_revived", "no_breach"),
+    ),
+    Guard(
+        "joint-removal",
+        "an owner fsyncs a tombstone before it agrees to its removal",
+        confirmed_before_the_fsync,
+        replace(REAPING, sync_s=9.0, think_us=1200 * MS, operations=14),
+        power_loss_during_tombstone_removal,
+        ("no_breach", "nothing_revived"),
+    ),
+    Guard(
+        "joint-removal",
+        "states fetched by anti-entropy are merged at once or dropped",
+        fetched_states_merged_late,
+        replace(REAPING, nodes=3, partitions=1, repair_s=0.2),
+        third_owner_crashes_three_times,
+        ("nothing_revived",),
+    ),
+    Guard(
+        "dated-versions",
+        "reads hide expired values",
+        expired_shown,
+        replace(THREE, ttl_share=0.9),
+        no_fault,
+        ("expired_hidden",),
+    ),
+    Guard(
+        "dated-versions",
+        "an expired version stays in the key's state",
+        expired_dropped,
+        replace(THREE, ttl_share=0.9),
+        no_fault,
+        ("siblings_sound",),
+    ),
+    Guard(
+        "dated-versions",
+        "an expired value's bytes are kept for `times.purge_s`",
+        purged_too_soon,
+        replace(THREE, ttl_share=0.9, purge_s=0.05),
+        no_fault,
+        ("expired_hidden", "no_breach"),
+    ),
+    Guard(
+        "bounded-clocks",
+        "a writer id is pruned from a key's clock only if all owners hold the same state",
+        owners_not_asked,
+        replace(PRUNING, nodes=3, strict_share=1.0),
+        one_owner_crashes_and_another_is_cut_off,
+        ("no_breach", "nothing_revived"),
+    ),
+)
+
+
+@pytest.mark.parametrize("guard", GUARDS, ids=str)
+def test_scenario_passes_only_with_its_guard(guard: Guard, short_settling, first_seed) -> None:
+    guard.check(first_seed)

@@ -1,0 +1,172 @@
+"""Mutation tests for the safeguards of hinted handoff and anti-entropy."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.core.messages.repair import (
+    Compared,
+)
+from dynamo_ray.core.node import node
+from dynamo_ray.core.repair import (
+    compare,
+    rounds,
+    sync,
+)
+from dynamo_ray.core.repair.sync import Comparison
+from dynamo_ray.core.replica import forest, hints, merkle, replica
+from dynamo_ray.sim.faults.schedule import Fault
+from tests.sim.guards.scenarios import (
+    HOT,
+    ONE_COPY,
+    THREE,
+    down,
+    first_owner_crashes_three_times,
+    point,
+)
+from tests.support.guards import MS, Guard, Patch, Roles
+
+# There is no stand-in, so only anti-entropy can find the writes that the third owner misses.
+COMPARING = replace(HOT, n=3, w=2, repair_s=0.2)
+
+
+def owner_misses_writes_while_down(roles: Roles) -> list[Fault]:
+    return [down(roles[2], 100, 60_000)]
+
+
+def owner_misses_writes_while_paused(roles: Roles) -> list[Fault]:
+    """Pause the third owner for the rest of the run, after it has taken part in a comparison."""
+    return [down(roles[2], 2600, 60_000, "pause")]
+
+
+def disk_is_full_after_a_restart(roles: Roles) -> list[Fault]:
+    """Restart the first owner, and fill its disk while its hinted copies are delivered."""
+    return [down(roles[0], 10, 300), point("full", roles[0], roles[0], "incarnation", 1, 600)]
+
+
+def owner_is_replaced_before_hint_delivery(roles: Roles) -> list[Fault]:
+    return [down(roles[0], 100, 60_000), Fault("replace", roles[0], at_us=400 * MS)]
+
+
+def hint_beside_the_copy(patch: Patch) -> None:
+    original = replica.Replica.record
+    patch.setattr(
+        replica.Replica, "record", lambda self, changes: replace(original(self, changes), hints=())
+    )
+
+
+def edge_triggered(patch: Patch) -> None:
+    """Deliver hints only at the moment when their owner becomes reachable again."""
+
+    def on_tick(
+        self: node.Node, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]
+    ) -> object:
+        back = getattr(self, "was_away", frozenset()) - unreachable
+        away[id(self)] = unreachable
+        others = frozenset(self.replica.hints.owners()) - back
+        return original(self, now_ms, wall_ms, unreachable | others)
+
+    away: dict[int, frozenset[bytes]] = {}
+    original = node.Node.on_tick
+    patch.setattr(
+        node.Node, "was_away", property(lambda self: away.get(id(self), frozenset())), False
+    )
+    patch.setattr(node.Node, "on_tick", on_tick)
+
+
+def differences_ignored(patch: Patch) -> None:
+    def on_compared(self: sync.AntiEntropy, current: Comparison, reply: Compared) -> bool:
+        current.is_compared = True
+        return True
+
+    patch.setattr(sync.AntiEntropy, "_on_compared", on_compared)
+
+
+def only_keys_are_hashed(patch: Patch) -> None:
+    for module in (merkle, sync, compare):
+        patch.setattr(module, "digest", lambda state: bytes(16))
+
+
+def nothing_is_marked(patch: Patch) -> None:
+    patch.setattr(forest.MerkleForest, "on_changed", lambda *rest: None)
+
+
+def downtime_ignored(patch: Patch) -> None:
+    def on_tick(self: rounds.RepairSchedule, now_ms: int, unreachable: frozenset[bytes]) -> None:
+        original(self, now_ms, unreachable)
+        for other in self._others.values():
+            other.last_down_ms = 0
+
+    original = rounds.RepairSchedule.on_tick
+    patch.setattr(rounds.RepairSchedule, "on_tick", on_tick)
+
+
+def hints_not_redirected(patch: Patch) -> None:
+    patch.setattr(hints.Hints, "on_ring", lambda *rest: None)
+
+
+GUARDS = (
+    Guard(
+        "copy-with-hint",
+        "a stand-in logs a copy and its hint in one record",
+        hint_beside_the_copy,
+        ONE_COPY,
+        first_owner_crashes_three_times,
+        ("no_breach", "copies_equal"),
+    ),
+    Guard(
+        "copy-with-hint",
+        "a stand-in delivers its copy to the key's current owner",
+        hints_not_redirected,
+        replace(THREE, newcomers=1, operations=25),
+        owner_is_replaced_before_hint_delivery,
+        ("copies_equal",),
+    ),
+    Guard(
+        "level-triggered",
+        "hinted handoff is retried periodically, not only when an owner returns",
+        edge_triggered,
+        ONE_COPY,
+        disk_is_full_after_a_restart,
+        ("copies_equal",),
+    ),
+    Guard(
+        "level-triggered",
+        "anti-entropy repairs copies that no client reads",
+        differences_ignored,
+        COMPARING,
+        owner_misses_writes_while_down,
+        ("copies_equal",),
+    ),
+    Guard(
+        "level-triggered",
+        "Merkle trees hash each key's state, not only the key",
+        only_keys_are_hashed,
+        COMPARING,
+        owner_misses_writes_while_down,
+        ("copies_equal",),
+    ),
+    Guard(
+        "level-triggered",
+        "a write invalidates the cached digest of its Merkle tree bucket",
+        nothing_is_marked,
+        replace(COMPARING, think_us=400 * MS),
+        owner_misses_writes_while_paused,
+        ("copies_equal",),
+    ),
+    Guard(
+        "level-triggered",
+        "anti-entropy runs soon after an unreachable owner returns",
+        downtime_ignored,
+        replace(COMPARING, think_us=400 * MS, repair_s=50.0),
+        owner_misses_writes_while_paused,
+        ("copies_equal",),
+    ),
+)
+
+
+@pytest.mark.parametrize("guard", GUARDS, ids=str)
+def test_scenario_passes_only_with_its_guard(guard: Guard, short_settling, first_seed) -> None:
+    guard.check(first_seed)
