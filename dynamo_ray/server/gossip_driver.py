@@ -20,8 +20,8 @@ from dynamo_ray.wire.peers import Peer
 
 EVERY_S = 1.0
 TIMEOUT_S = 5.0
-BATCH_S = 0.03  # pushed moves are applied at most this often: each new ring takes milliseconds
-MAX_DIRECT_PUSHES = 256  # limits the stall of a node that announces its moves
+BATCH_S = 0.03  # new owners are applied at most this often: each new ring takes milliseconds
+MAX_DIRECT_PUSHES = 256  # limits the stall of a node that announces new owners
 MAX_FIRST_EXCHANGES = 8  # in flight, with nodes that have just been connected
 UNREADABLE = Refused(
     Code.BAD_REQUEST, "the gossip message does not contain a valid membership view"

@@ -144,7 +144,7 @@ class SimCluster(Hosts):
         return True
 
     def is_quiet(self) -> bool:
-        """Return whether all members are up and idle, and no hints, repairs or moves remain."""
+        """Return whether all members are idle, and no hints, repairs or transfers remain."""
         remaining = [node for node in self.nodes if not node.ended]
         if not all(host.is_serving for host in (*remaining, *self.coordinators)):
             return False

@@ -1,4 +1,4 @@
-"""A simulated Ray: machines that come and go, and the coordinators that follow them.
+"""A simulated Ray: machines that come and go, and coordinators that add and remove nodes.
 
 This imitates actors/following.py around the real state machine. Coordinator ci runs on machine mi.
 """
@@ -38,7 +38,7 @@ class SimRay:
         self.has_head = True
         self.journal = Journal()
         self.removals: dict[bytes, bytes] = {}
-        """The ends that coordinators have published."""
+        """The records of removed nodes that coordinators have published."""
         self._splits: list[tuple[Collection[str], bool]] = []
         self._cuts: list[tuple[str, str]] = []
         self._stopped: set[str] = set()

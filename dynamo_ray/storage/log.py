@@ -169,7 +169,7 @@ class Log:
         return self._write(payloads(columns), kind)
 
     def lend(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Return the terms on which C code may append, or None. `take_back` must follow."""
+        """Hand the open log file to the C code, or return None. `take_back` must follow."""
         if self.starts_segment:
             return None
         handle = self._disk.appending(self._path) if type(self._disk) is RealDisk else None

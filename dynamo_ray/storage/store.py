@@ -252,7 +252,7 @@ class Store:
             raise
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
-        """Return the terms on which C code may append to the log, or None if it may not."""
+        """Hand the log to the C code for appending. Return None if only Python may append now."""
         may_write = self._failure is None and self._is_renewed
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 
@@ -340,11 +340,11 @@ class Store:
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The slots that this node received in moves, as {partition: (slot, generation)}."""
+        """The slots that were transferred to this node, as {partition: (slot, generation)}."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Durably record that this node has received slots in moves, and will keep their data.
+        """Durably record that slots were transferred to this node, which will keep their data.
 
         `promises` is {partition: (slot, generation)}. The givers have sent all their data for these
         partitions, so the partitions also stop being doubted (rule sealed-handover).

@@ -42,7 +42,7 @@ def run(role: str, **variables: str) -> list[int]:
     return list(map(int, output.split()))
 
 
-def test_only_a_member_keeps_its_large_buffers_unless_an_operator_decides() -> None:
+def test_malloc_is_tuned_only_in_servers_and_only_if_not_configured() -> None:
     from_heap, page_faults = run("member")
     assert from_heap and page_faults < 3 * 8_000_000 / resource.getpagesize()
     assert not run("client")[0]

@@ -36,7 +36,7 @@ async def join(cluster: Loopback, name: str) -> NodeServer:
 
 
 async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
-    """Start a node that is not in the charter, with `known` as its initial view."""
+    """Start a node that is not in the cluster config, with `known` as its initial view."""
     folder = str(cluster.folder / member.name)
     args = cluster.config, cluster.secrets, member, folder, HOST, known
     server = await open_node(*args, first_start=False)
@@ -45,7 +45,7 @@ async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
 
 
 async def balanced(cluster: Loopback, timeout_s: float = 30.0) -> None:
-    """Request slot moves until the ring is balanced and all members have the same epoch."""
+    """Request transfers until the ring is balanced and all members have the same epoch."""
 
     def is_balanced() -> bool:
         members = [*cluster.nodes.values(), *cluster.coordinators.values()]
@@ -199,10 +199,10 @@ def test_slot_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path) -> N
     run(main())
 
 
-def test_transfer_promises_are_persisted_in_batches(
+def test_transfer_commits_are_persisted_in_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The promises of several transfers share a disk write, as their partitions wait for it."""
+    """The commits of several transfers share a disk write, as their partitions wait for it."""
 
     async def main() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=32)
@@ -222,10 +222,10 @@ def test_transfer_promises_are_persisted_in_batches(
     run(main())
 
 
-def test_inherited_partitions_stay_doubted_after_a_restart(
+def test_replacement_node_still_has_to_rebuild_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An heir that restarts before it has copied its slots still doubts them (rule proven-copies).
+    """A replacement node that restarts before it has copied its data still counts as incomplete.
 
     The doubt must be persisted, because the disk records none for a partition that the node once
     gave away or promised to keep.
@@ -258,7 +258,7 @@ def test_inherited_partitions_stay_doubted_after_a_restart(
 
 
 class Source:
-    """A fake connection from a slot's giver that records the replies sent to it."""
+    """A fake connection from a transfer's source that records the replies sent to it."""
 
     role = "peer"
 
@@ -269,12 +269,12 @@ class Source:
         self.answers.append(answer)
 
 
-def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
+def test_late_transfer_commit_does_not_skip_a_replacements_rebuild(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A receiver that inherits a slot keeps doubting it when its earlier promise reaches the disk.
+    """A node that replaces a transfer's source must still rebuild after its late commit.
 
-    The receiver's disk stalls after `CommitTransfer`, and the giver dies meanwhile. The delayed
+    The target's disk stalls after `CommitTransfer`, and the source dies meanwhile. The delayed
     promise must not mark the partition as complete, either in memory or after a restart.
     """
 
@@ -323,10 +323,10 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
     run(main())
 
 
-def test_transfer_promise_is_refused_if_it_was_not_persisted(
+def test_transfer_commit_is_refused_if_it_was_not_persisted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A promise that was invalid during the disk write is refused even if it is valid later."""
+    """A transfer's commit that was left out of the disk write is refused, even if valid later."""
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=1, settings=Settings(n=1, r=1, w=1)) as cluster:

@@ -44,8 +44,8 @@ async def coordinating_client(cluster):
     return AsyncClient(session)
 
 
-def test_mixed_members_serve_and_clients_follow(tmp_path):
-    async def story():
+def test_members_with_different_settings_serve_and_clients_learn_the_change(tmp_path):
+    async def scenario():
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=2)) as cluster:
             clients = [await cluster.connect(), await coordinating_client(cluster)]
             loads = []
@@ -73,11 +73,11 @@ def test_mixed_members_serve_and_clients_follow(tmp_path):
             assert await clients[0].exact.add("count", 0) == len(loads)
             await clients[1].close()
 
-    run(story())
+    run(scenario())
 
 
 def test_values_above_a_lowered_limit_are_read_rebuilt_and_deleted(tmp_path):
-    async def story():
+    async def scenario():
         settings = Settings(partitions=2, durability="memory", limits=Limits(value_bytes=9000))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client, value = await cluster.connect(), b"x" * 9000
@@ -99,12 +99,12 @@ def test_values_above_a_lowered_limit_are_read_rebuilt_and_deleted(tmp_path):
             await client.delete("key")
             await client.exact.delete("key")
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.slow
 def test_largest_allowed_value_is_stored_and_recovered(tmp_path):
-    async def story():
+    async def scenario():
         settings = changed(Settings(partitions=2), {"limits": {"value_bytes": MAX_BYTES}})
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client, value = await cluster.connect(), b"x" * MAX_BYTES
@@ -116,4 +116,4 @@ def test_largest_allowed_value_is_stored_and_recovered(tmp_path):
             for keys in (client, client.exact):
                 assert len((await keys.get("key")).value) == MAX_BYTES
 
-    run(story())
+    run(scenario())

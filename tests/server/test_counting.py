@@ -20,7 +20,7 @@ def total(members: Any, family: str, label: str = "") -> int:
 
 
 def test_hinted_copies_are_counted_when_kept_and_when_delivered(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             client = await cluster.connect()
             away = cluster.owners_of(b"key")[0]
@@ -32,11 +32,11 @@ def test_hinted_copies_are_counted_when_kept_and_when_delivered(tmp_path: Path) 
             await cluster.start_node(away, first_start=False)
             await until(lambda: total(cluster.nodes, hints, "delivered") == 1)
 
-    run(story())
+    run(scenario())
 
 
 def test_read_repair_is_counted(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"value", w=3)
@@ -47,11 +47,11 @@ def test_read_repair_is_counted(tmp_path: Path) -> None:
             await until(lambda: b"key" in behind)
             assert total(cluster.coordinators, "dynamo_read_repairs_total") == 1
 
-    run(story())
+    run(scenario())
 
 
 def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             for _ in range(2):
                 answer = asyncio.get_running_loop().create_future()
@@ -60,11 +60,11 @@ def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
                 await answer
             assert total(cluster.nodes, "dynamo_recognised_puts_total") == 1
 
-    run(story())
+    run(scenario())
 
 
 def test_speculative_mint_for_a_slow_node_is_counted(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         patient = Settings(times=Times(suspect_s=3.0))  # so the node is slow but not suspected
         async with Loopback(tmp_path, coordinators=1, settings=patient) as cluster:
             client = await cluster.connect()
@@ -72,4 +72,4 @@ def test_speculative_mint_for_a_slow_node_is_counted(tmp_path: Path) -> None:
             await client.put("key", b"value")
             assert total(cluster.coordinators, "dynamo_speculative_mints_total") == 1
 
-    run(story())
+    run(scenario())

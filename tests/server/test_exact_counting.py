@@ -61,7 +61,7 @@ async def more(done: Counter[str]) -> None:
 
 
 def test_each_addition_counts_once_while_members_are_lost(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             async with counting(client) as done:
@@ -77,11 +77,11 @@ def test_each_addition_counts_once_while_members_are_lost(tmp_path: Path) -> Non
                 await cluster.kill_coordinator("c1")
                 await more(done)
 
-    run(story())
+    run(scenario())
 
 
-def test_each_addition_counts_once_while_keys_change_hands(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_each_increment_counts_once_while_keys_are_transferred(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             async with counting(client) as done:
@@ -94,4 +94,4 @@ def test_each_addition_counts_once_while_keys_change_hands(tmp_path: Path) -> No
                 await more(done)
                 assert not cluster.nodes["n2"].node.replica.owned
 
-    run(story())
+    run(scenario())

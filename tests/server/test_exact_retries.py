@@ -16,7 +16,7 @@ from tests.support.loopback import Loopback, run, until
 
 
 def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             registers = install(cluster)
             client = await cluster.connect(timeout_s=10)
@@ -30,11 +30,11 @@ def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path)
             assert await client.exact.add("n") == 3
             assert registers.asked[-1].again is False, "the suspected owner should be skipped"
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_add_counts_once_if_its_coordinator_is_killed(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             registers = install(cluster)
             client = await cluster.connect(timeout_s=10)
@@ -49,11 +49,11 @@ def test_exact_add_counts_once_if_its_coordinator_is_killed(tmp_path: Path) -> N
             assert first.ids == second.ids and (first.again, second.again) == (False, True)
             assert (await client.exact.get("n")).value == b"1"
 
-    run(story())
+    run(scenario())
 
 
 def test_stopping_coordinator_finishes_exact_operations_in_flight(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             registers = install(cluster)
             client = await cluster.connect(timeout_s=10)
@@ -64,11 +64,11 @@ def test_stopping_coordinator_finishes_exact_operations_in_flight(tmp_path: Path
             assert await adding == 1
             assert len(registers.asked) == 1
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_operations_are_refused_quickly_without_owners(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             for name in tuple(cluster.nodes):
@@ -78,7 +78,7 @@ def test_exact_operations_are_refused_quickly_without_owners(tmp_path: Path) -> 
                     await asyncio.wait_for(call, 5)
                 assert (caught.value.required, caught.value.alive) == (2, 0)
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_get_in_older_cluster_raises_bad_request(
@@ -89,7 +89,7 @@ def test_exact_get_in_older_cluster_raises_bad_request(
             raise BadMessageError(f"no message is of kind {kind}")
         return from_fields(kind, fields)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             without_quorum_reads(cluster)
@@ -97,11 +97,11 @@ def test_exact_get_in_older_cluster_raises_bad_request(
             with pytest.raises(dynamo_ray.BadRequestError, match="has no exact keys"):
                 await client.exact.get("n")
 
-    run(story())
+    run(scenario())
 
 
 def test_exact_write_succeeds_as_soon_as_the_owners_are_connected(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(times=Times(tick_s=0.5))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
@@ -115,4 +115,4 @@ def test_exact_write_succeeds_as_soon_as_the_owners_are_connected(tmp_path: Path
             await client.with_options(trace=traces.append).exact.put("key", b"value")
             assert [step.node for step in traces[0].attempts[0].steps] == [first]
 
-    run(story())
+    run(scenario())

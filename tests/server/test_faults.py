@@ -31,7 +31,7 @@ def are_connected(client: Any) -> bool:
 
 def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             async with Load(client) as load:
@@ -50,13 +50,13 @@ def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) ->
             assert cluster.differing(all_keys(load)) == []
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: Path) -> None:
     """A sloppy quorum uses stand-ins, whereas a strict request raises UnavailableError."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             first, second, _ = cluster.owners_of(b"key")
@@ -98,13 +98,13 @@ def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: 
             found = await client.get("key", r=3, strict=True)
             assert found.values == (b"after",) and not found.degraded
 
-    run(story())
+    run(scenario())
 
 
 def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -> None:
     """A stand-in that lacks the key does not count towards R, so absence cannot be confirmed."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             for owner in cluster.owners_of(b"absent")[:2]:
@@ -113,7 +113,7 @@ def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -
             assert type(refused).__name__ == "UnavailableError"
             assert (await client.get("absent", r=1)).found is False
 
-    run(story())
+    run(scenario())
 
 
 def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) ->
     A put that both coordinators applied would show up as a sibling with the same value.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=3) as cluster:
             client = await cluster.connect(nodes_too=True)
             await until(lambda: len(client.session.channels) == 3)
@@ -139,12 +139,12 @@ def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) ->
             assert load.doubled == []
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
@@ -166,12 +166,12 @@ def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -
                 assert asyncio.get_running_loop().time() < deadline
                 await asyncio.sleep(0.02)
 
-    run(story())
+    run(scenario())
 
 
 def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             seen = [cluster.nodes["n1"].incarnation]
@@ -194,7 +194,7 @@ def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
             await until(lambda: known_incarnations() == {seen[-1]})
             assert (await client.get("key", r=3, strict=True)).value == b"close"
 
-    run(story())
+    run(scenario())
 
 
 def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
     times = {"heartbeat_s": 100.0, "suspect_s": 1000.0}
     settings = settings_from({"times": times, "limits": {"in_flight": 32}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=settings) as cluster:
             client = await cluster.connect()
             coordinators = cluster.coordinators.values()
@@ -225,14 +225,14 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
             await until(lambda: cluster.hints() == 0, 10)
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
     """A mint that waited in a hung node's socket must not return as a sibling of newer values."""
     settings = settings_from({"times": {"suspect_s": 3.0}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
             speculation = cluster.coordinators["c1"].coordinator.speculation
@@ -245,13 +245,13 @@ def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
             await until(lambda: not speculation.slow)
             assert (await client.get("key", r=3, strict=True)).values == (b"4",)
 
-    run(story())
+    run(scenario())
 
 
 def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path) -> None:
     """Once one request has detected the hung coordinator, later requests avoid it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await until(lambda: len(client.session.channels) == 2 and are_connected(client))
@@ -272,12 +272,12 @@ def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path)
             await cluster.settled()
             await load.check(client, siblings=True)
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await until(lambda: len(client.session.channels) == 2 and are_connected(client))
@@ -297,7 +297,7 @@ def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path)
             assert {one.value for one in found.values()} == {b"0"}
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None:
@@ -308,7 +308,7 @@ def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None
     """
     settings = settings_from({"limits": {"remembered_puts": 2}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=settings) as cluster:
             client = await cluster.connect(timeout_s=0.8)
             await until(lambda: len(client.session.channels) == 2 and are_connected(client))
@@ -324,13 +324,13 @@ def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None
             assert cluster.coordinators["c1"].requests > 0, "the queued requests were not read"
             assert (await client.get("key")).values == (b"new 19",)
 
-    run(story())
+    run(scenario())
 
 
 def test_late_replies_are_counted_and_ignored(tmp_path: Path) -> None:
     settings = settings_from({"times": {"linger_s": 0.1, "suspect_s": 2.0}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
@@ -346,14 +346,14 @@ def test_late_replies_are_counted_and_ignored(tmp_path: Path) -> None:
             await until(lambda: coordinator.status()["late_replies"] > 0)
             assert (await client.get("key")).values == (b"4",)
 
-    run(story())
+    run(scenario())
 
 
 def test_put_that_reaches_nodes_after_its_timeout_is_not_applied(tmp_path: Path) -> None:
     """A node refuses a mint whose deadline passed while the node was hung."""
     settings = Settings(n=3, r=1, w=1, times=Times(suspect_s=5.0))  # slow, not suspected
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             owners = cluster.owners_of(b"late")
@@ -372,11 +372,11 @@ def test_put_that_reaches_nodes_after_its_timeout_is_not_applied(tmp_path: Path)
             found = await client.get("late", r=3, strict=True)
             assert not found.found
 
-    run(story())
+    run(scenario())
 
 
 def test_cluster_keeps_all_data_after_orderly_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             async with Load(client) as load:
@@ -395,12 +395,12 @@ def test_cluster_keeps_all_data_after_orderly_restart(tmp_path: Path) -> None:
             async with Load(client, name="again") as load:
                 await load.more(100)
 
-    run(story())
+    run(scenario())
 
 
 def test_acknowledged_writes_survive_if_all_members_are_killed(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             async with Load(client) as load:
@@ -416,11 +416,11 @@ def test_acknowledged_writes_survive_if_all_members_are_killed(tmp_path: Path) -
             async with Load(client, name="again") as load:
                 await load.more(100)
 
-    run(story())
+    run(scenario())
 
 
 def test_cluster_of_one_node_serves_and_recovers(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(n=1, r=1, w=1)
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
@@ -437,13 +437,13 @@ def test_cluster_of_one_node_serves_and_recovers(tmp_path: Path) -> None:
             await cluster.settled()
             await client.put("key", b"x")
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_connects_to_live_nodes_before_it_serves_clients(tmp_path: Path) -> None:
     """Serving earlier would send puts to stand-ins. The wait for a dead node is short."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             server = await cluster.start_coordinator("c3")
             assert all(peer.connected for peer in server.peers.values())
@@ -451,4 +451,4 @@ def test_coordinator_connects_to_live_nodes_before_it_serves_clients(tmp_path: P
             server = await asyncio.wait_for(cluster.start_coordinator("c4"), 2)
             assert sum(peer.connected for peer in server.peers.values()) == 2
 
-    run(story())
+    run(scenario())

@@ -1,4 +1,4 @@
-"""Tests of how a member collects pushed moves, and when it applies them."""
+"""Tests of how a member batches gossiped changes of owners, and when it applies them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Member:
 
 @pytest.fixture
 def member(monkeypatch: pytest.MonkeyPatch) -> Member:
-    """A member that has applied the move of slot 0, and collected those of slots 1 and 2."""
+    """A member that has applied the new owner of slot 0, and queued those of slots 1 and 2."""
     member = Member()
     monkeypatch.setattr("asyncio.get_running_loop", lambda: member)
     for slot in (0, 1, 0, 2):
@@ -63,7 +63,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Member:
     return member
 
 
-def test_first_push_is_applied_at_once_and_the_next_ones_together(member: Member) -> None:
+def test_first_gossip_push_is_applied_at_once_and_later_ones_in_a_batch(member: Member) -> None:
     assert member.learned == [[0]]
     member.timers.pop()()
     member.timers.pop()()
@@ -72,7 +72,7 @@ def test_first_push_is_applied_at_once_and_the_next_ones_together(member: Member
     assert member.learned == [[0], [1, 2], [3]]
 
 
-def test_news_is_applied_before_it_is_confirmed_even_if_it_was_collected(member: Member) -> None:
+def test_queued_gossip_is_applied_before_it_is_acknowledged(member: Member) -> None:
     member.hear(1, call=1)
     ((kind, slots),) = member.replies
     assert kind == HEARD and 1 in slots
@@ -86,12 +86,12 @@ def test_news_is_applied_before_it_is_confirmed_even_if_it_was_collected(member:
         lambda one: one.driver.handle(one, 0, NEWS, [View(removals={NODE: b""}).to_rows()]),
     ],
 )
-def test_exchanges_and_changes_of_members_do_not_wait(member: Member, event: Any) -> None:
+def test_view_exchanges_and_membership_changes_are_not_batched(member: Member, event: Any) -> None:
     event(member)
     assert member.learned == [[0], [1, 2]]
 
 
-def test_closed_member_applies_nothing(member: Member) -> None:
+def test_closed_member_drops_its_queued_gossip(member: Member) -> None:
     member.driver.close()
     member.timers.pop()()
     assert member.learned == [[0]] and not member.timers
@@ -103,7 +103,7 @@ def test_malformed_rows_are_refused(member: Member, slots: Any) -> None:
     assert member.replies == [(Refused.KIND, [0])]
 
 
-def test_only_rows_that_are_held_unchanged_are_skipped() -> None:
+def test_only_gossip_rows_that_are_already_known_are_skipped() -> None:
     request = TransferRequest(0, b"1", NODE)
     held = View({}, dict.fromkeys((0, 1), Slot(1, NODE)), dict.fromkeys((2, 3), request))
     new = View({}, {1: Slot(2, NODE)}, {3: request._replace(stamp=b"2")})

@@ -41,7 +41,7 @@ def frequent_view_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect(nodes_too=True)
             async with Load(client) as load:
@@ -59,13 +59,13 @@ def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> N
             assert load.errors == []
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Path) -> None:
     """The client drops both its channel and its seed address for the stopped coordinator."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             await until(lambda: size(client) == 2)
@@ -81,11 +81,11 @@ def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Pa
             await until(lambda: size(client) == 2)
             assert (await status(client.session, cluster.credentials)).healthy
 
-    run(story())
+    run(scenario())
 
 
 def test_removed_coordinator_stays_removed_after_full_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             await cluster.end_coordinator("c2")
             for node in cluster.nodes.values():
@@ -96,13 +96,13 @@ def test_removed_coordinator_stays_removed_after_full_restart(tmp_path: Path) ->
             client = await cluster.connect()
             assert names(client.session.view) == ["c1"]
 
-    run(story())
+    run(scenario())
 
 
 def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
     settings = settings_from({"n": 1, "r": 1, "w": 1, "times": PATIENT})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, settings=settings) as cluster:
             client = await cluster.connect()
             await until(lambda: size(client) == 2)
@@ -120,7 +120,7 @@ def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
             await ending
             assert (await client.get("key")).values == (b"meanwhile",)
 
-    run(story())
+    run(scenario())
 
 
 def test_stopping_coordinator_waits_no_longer_than_its_timeout(
@@ -129,7 +129,7 @@ def test_stopping_coordinator_waits_no_longer_than_its_timeout(
     """The interrupted put is retried at another coordinator with its put id and applied once."""
     monkeypatch.setenv(ENVIRONMENT, "0")  # so that the test can drop the replies of the nodes
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect(timeout_s=10)
             await until(lambda: size(client) == 2)
@@ -149,13 +149,13 @@ def test_stopping_coordinator_waits_no_longer_than_its_timeout(
             found = await client.get("key", r=3, strict=True)
             assert [sibling.value for sibling in found.siblings] == [b"after"]
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> None:
     """Clients avoid a coordinator that refuses everything, although it always looks idle."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             await until(lambda: size(client) == 2)
@@ -166,13 +166,13 @@ def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> N
             assert load.errors == [] and size(client) == 2
             assert refusing.requests < 60, "expected only a few per 0.2 s"
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) -> None:
     """A coordinator overrides the removal of an earlier run, but obeys that of its current run."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -185,7 +185,7 @@ def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) 
             await until(lambda: cluster.coordinators["c1"].leaving)
             await until(lambda: names(client.session.view) == ["c2"])
 
-    run(story())
+    run(scenario())
 
 
 # ---- how a client chooses a coordinator

@@ -63,7 +63,7 @@ async def refusal(connection: Any, kind: int, fields: Any) -> Code:
 
 
 def test_node_refuses_client_requests_except_partition_pages(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             owner = cluster.owners_of(KEY)[0]
             node = cluster.nodes[owner]
@@ -91,11 +91,11 @@ def test_node_refuses_client_requests_except_partition_pages(tmp_path: Path) -> 
             client.close()
             peer.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_refuses_requests_meant_for_nodes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             for credentials in (client_credentials(cluster.token), peer_of(cluster)):
                 connection = await caller(cluster, "c1", credentials)
@@ -103,12 +103,12 @@ def test_coordinator_refuses_requests_meant_for_nodes(tmp_path: Path) -> None:
                 assert await refusal(connection, Mint.KIND, fields) == Code.BAD_REQUEST
                 connection.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             view = cluster.nodes["n1"].view
             end = View(removals={cluster.config.member("n2").node: b""})
@@ -128,13 +128,13 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
             assert not cluster.nodes["n1"].view.removals
             peer.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_request_with_another_epoch_is_refused(tmp_path: Path) -> None:
     """A node refuses a request that assumes other owners, and stores nothing (rule same-ring)."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             owner = cluster.owners_of(KEY)[0]
             peer = await caller(cluster, owner, peer_of(cluster))
@@ -146,13 +146,13 @@ def test_request_with_another_epoch_is_refused(tmp_path: Path) -> None:
             assert cluster.states_of(KEY)[owner] is None
             peer.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_expired_requests_are_refused(tmp_path: Path) -> None:
     """A node also refuses a mint whose deadline is missing or too far in the future."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             owner = cluster.owners_of(KEY)[0]
             mint = mint_of(cluster)
@@ -166,7 +166,7 @@ def test_expired_requests_are_refused(tmp_path: Path) -> None:
             assert cluster.states_of(KEY)[owner] is None
             peer.close()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("kind", [0xFFFF, SCAN, COPY, WHERE, Mint.KIND, Fetch.KIND, 40, 41])
@@ -183,7 +183,7 @@ def test_malformed_requests_are_refused_without_a_timeout(tmp_path: Path, kind: 
         [True, b""],
     ]
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             for name in ("n1", "c1"):
                 for credentials in (client_credentials(cluster.token), peer_of(cluster)):
@@ -194,7 +194,7 @@ def test_malformed_requests_are_refused_without_a_timeout(tmp_path: Path, kind: 
             client = await cluster.connect()
             await client.put("key", b"still serving", w=3)
 
-    run(story())
+    run(scenario())
 
 
 async def send_raw(address: tuple[str, int], data: bytes) -> bytes:
@@ -210,7 +210,7 @@ async def send_raw(address: tuple[str, int], data: bytes) -> bytes:
 
 
 def test_garbage_closes_only_its_own_connection(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -229,11 +229,11 @@ def test_garbage_closes_only_its_own_connection(tmp_path: Path) -> None:
             await client.put("key", b"x", w=3)
             assert not any(node.detector.suspected for node in cluster.nodes.values())
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             listener = cluster.nodes["n1"].listener
             assert listener is not None
@@ -244,7 +244,7 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
             assert 0.1 < runtime.monotonic() - began < 3
             await until(lambda: not listener.strangers)
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 @pytest.mark.parametrize("timeout_s", [0.01, 0.1, 0.2, 0.3, 0.5])
@@ -255,7 +255,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
     """
     settings = settings_from({"limits": {"in_flight": 8}, "times": {"suspect_s": 5.0}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
             await client.put("key", b"before", w=3)
@@ -284,14 +284,14 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
             assert (await client.get("key", r=3, strict=True)).value == b"before"
             await client.put("key", b"after")
 
-    run(story())
+    run(scenario())
 
 
 def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -> None:
 
     limits = {"frame_bytes": 6 << 20, "batch_bytes": 5 << 20, "sibling_bytes": 3 << 20}
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = settings_from({"limits": limits})
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect(timeout_s=9)
@@ -304,13 +304,13 @@ def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -
             gets = [client.get(f"single:{i}") for i in range(20)]
             assert all(one.value == value for one in await asyncio.gather(*gets))
 
-    run(story())
+    run(scenario())
 
 
 def test_client_that_meets_busy_members_tries_again(tmp_path: Path) -> None:
     """A member at its connection limit refuses the client, which is not an authentication error."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             await cluster.connect()  # uses the only connection that each coordinator will allow
             listeners = [one.listener for one in cluster.coordinators.values()]
@@ -326,4 +326,4 @@ def test_client_that_meets_busy_members_tries_again(tmp_path: Path) -> None:
             client = await connecting
             await client.put("key", b"value")
 
-    run(story())
+    run(scenario())

@@ -103,7 +103,7 @@ def test_stopping_node_answers_and_persists_accepted_puts(
     """The stop is tested both during an append that starts a log segment and during a later one."""
     monkeypatch.setattr(log_driver, "INLINE_BYTES", 0)  # run every append in the log thread
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 1, 1, alone(durability)) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -117,13 +117,13 @@ def test_stopping_node_answers_and_persists_accepted_puts(
             held = {key for of in again.node.replica.maps for key in of}
             assert held >= {b"0", b"1", b"2", b"3"}
 
-    run(story())
+    run(scenario())
 
 
 def test_stopping_node_loses_no_put_if_each_append_begins_a_segment(
     tmp_path: Path, disk: SlowDisk
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 1, 1, alone("written")) as cluster:
             cluster.nodes["n1"].storage.store._ready._segment_bytes = 1
             puts = await begun(cluster, disk)
@@ -132,11 +132,11 @@ def test_stopping_node_loses_no_put_if_each_append_begins_a_segment(
             assert disk.most == 1 and found_by(again) == CLEAN
             assert len(list((tmp_path / "n1").glob("log-*"))) >= 3
 
-    run(story())
+    run(scenario())
 
 
 def test_put_to_a_stopping_node_is_refused_and_not_applied(tmp_path: Path, disk: SlowDisk) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 1, 1, alone("written")) as cluster:
             client, late = await cluster.connect(), await cluster.connect(timeout_s=0.5)
             disk.gate.clear()
@@ -151,7 +151,7 @@ def test_put_to_a_stopping_node_is_refused_and_not_applied(tmp_path: Path, disk:
             await first
             del cluster.nodes["n1"]
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("is_full_to_the_end", [True, False])
@@ -160,7 +160,7 @@ def test_unlogged_put_is_written_at_stop_or_its_partition_doubted(
 ) -> None:
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 60.0)  # no retry before the stop
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 1, 1, alone("memory")) as cluster:
             client = await cluster.connect()
             await client.put("before", b"v")
@@ -176,4 +176,4 @@ def test_unlogged_put_is_written_at_stop_or_its_partition_doubted(
             assert (b"acknowledged" in held) is not is_full_to_the_end
             assert again.status()["doubted"] == (4 if is_full_to_the_end else 0)
 
-    run(story())
+    run(scenario())

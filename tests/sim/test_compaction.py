@@ -19,12 +19,12 @@ RETENTION_S = 2
 CACHE = Plan(nodes=3, partitions=2, clients=0, real_storage=True, tombstone_ms=1000 * RETENTION_S)
 
 
-def play(run, story):
-    """Run `story(exact)` in a new client, and return its result."""
+def play(run, scenario):
+    """Run `scenario(exact)` in a new client, and return its result."""
     worker, results = Worker(run.cluster, f"client at {run.world.now}"), []
 
     async def work():
-        results.append(await story(worker.client.exact))
+        results.append(await scenario(worker.client.exact))
 
     worker.start(work())
     assert run.cluster.run(120, lambda: not worker.is_busy) and worker.error() is None

@@ -108,6 +108,6 @@ def outcomes_of(seed):
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 30), marks=pytest.mark.slow)])
-def test_holders_exclude_each_other_and_tokens_rise(seeds):
+def test_lock_holders_exclude_each_other_and_fencing_tokens_increase(seeds):
     outcomes = sum(map(outcomes_of, seeds), Counter())
     assert set(outcomes) == {"done", "lost", "refused", "cancelled"}

@@ -67,7 +67,7 @@ def test_duplicate_must_be_hidden_once_the_overwritten_version_arrives() -> None
     assert not split.allows(BOTH_VISIBLE)
 
 
-def test_duplicate_must_be_hidden_if_the_context_has_its_mark() -> None:
+def test_duplicate_put_must_be_hidden_if_the_context_identifies_it() -> None:
     split = Split(is_marked_at_a=True)
     assert split.allows(split.states["b"])
     assert not split.allows(BOTH_VISIBLE)

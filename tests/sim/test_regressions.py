@@ -26,7 +26,7 @@ class Story:
     seed: int
     plan: Plan
     schedule: tuple[Fault, ...]
-    story: str
+    scenario: str
 
 
 DISKS = Plan(
@@ -667,7 +667,7 @@ STORIES = (
             Fault("leave", "n3", at_us=1026706, for_us=2455938),
             Fault("crowded", "n4", at_us=5674502, for_us=1128438, other="memory"),
         ),
-        "A slot was offered before the receiver's first tick, so the offer was dated at time 0 "
+        "A slot was offered before the target's first tick, so the offer was dated at time 0 "
         "and expired at once. The copies then arrived at a node that expected none.",
     ),
     Story(
@@ -1038,10 +1038,10 @@ STORIES = (
 )
 
 
-@pytest.mark.parametrize("story", STORIES, ids=lambda story: story.name)
-def test_past_failure_does_not_recur(story: Story) -> None:
-    result = run_seed(story.seed, story.plan, story.schedule)
-    assert result.ok, f"{story.story}\n{result.report()}"
+@pytest.mark.parametrize("scenario", STORIES, ids=lambda scenario: scenario.name)
+def test_past_failure_does_not_recur(scenario: Story) -> None:
+    result = run_seed(scenario.seed, scenario.plan, scenario.schedule)
+    assert result.ok, f"{scenario.scenario}\n{result.report()}"
 
 
 def test_retry_is_not_acknowledged_with_a_concurrent_state() -> None:

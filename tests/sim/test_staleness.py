@@ -127,7 +127,7 @@ def missed(observations: list[Observation], w: int, r: int) -> tuple[float, list
     return sum(one.is_missed(r) for one in after) / len(after), [one.age(w) for one in after]
 
 
-def test_the_prediction_is_what_happens_to_other_reads() -> None:
+def test_predicted_staleness_matches_the_observed_staleness() -> None:
     """A prediction from half of the probes matches the stale reads seen by the other half."""
     probing, first, second = Probing(1, "copies"), Probes(), Probes()
     with probing.running():

@@ -121,7 +121,7 @@ def test_backup_is_read_back_from_local_and_remote_places(place: Folder) -> None
     assert unused_name(place, "carts", "20260101T000000Z") == f"{name}-2"
 
 
-def test_a_place_is_opened_by_path_or_uri(tmp_path: Path) -> None:
+def test_backup_location_is_opened_by_path_or_uri(tmp_path: Path) -> None:
     assert isinstance(open_location(str(tmp_path)), RealDisk)
     assert open_location(tmp_path.as_uri()).name == str(tmp_path)
     with pytest.raises(MissingFileError):

@@ -234,7 +234,7 @@ def test_log_refuses_all_writes_after_a_failed_fsync() -> None:
     assert disk.calls == []
 
 
-def test_failed_fsync_leaves_all_partitions_doubted_until_proved() -> None:
+def test_failed_fsync_leaves_all_partitions_doubted_until_rebuilt() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(0)])
@@ -252,7 +252,7 @@ def test_failed_fsync_leaves_all_partitions_doubted_until_proved() -> None:
     assert looked_at(disk).doubted == {0}
 
 
-def test_doubted_partitions_stay_doubted_after_restart_until_proved() -> None:
+def test_doubted_partitions_stay_doubted_after_restart_until_rebuilt() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.doubt({1, 3})

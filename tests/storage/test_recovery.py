@@ -285,7 +285,7 @@ def test_damaged_frame_is_quarantined_and_only_its_partitions_doubted() -> None:
     }
 
 
-def test_quarantined_partition_stays_doubted_until_proved() -> None:
+def test_quarantined_partition_stays_doubted_until_rebuilt() -> None:
     disk = written()
     content = bytearray(disk.read(FIRST))
     content[frames_in(disk)[0].end - 10] ^= 1
@@ -446,7 +446,7 @@ def test_frame_of_a_nonexistent_partition_is_damage() -> None:
 # ---- scanning
 
 
-def test_a_scan_accounts_for_every_byte() -> None:
+def test_scan_of_a_log_segment_accounts_for_every_byte() -> None:
     content = written().read(FIRST)
     for at in range(SEGMENT_BYTES, len(content), 7):
         changed = bytearray(content)

@@ -253,7 +253,7 @@ def test_second_snapshot_voids_an_unfinished_first_one() -> None:
 
 
 def test_unfinished_snapshot_is_removed_by_the_next_start() -> None:
-    """Otherwise its files could take up the space that the next snapshot needs to begin."""
+    """An unfinished snapshot could take up the space that the next snapshot needs to begin."""
     disk = with_snapshot()
     store = started(disk)
     store.begin_snapshot().write(0, RECORDS)

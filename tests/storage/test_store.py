@@ -265,7 +265,7 @@ def test_log_is_complete_depending_on_durability_boot_and_clean_stop(
     assert held(found) == replayed([record(0)])
 
 
-def test_doubt_outlives_restarts_in_the_same_boot() -> None:
+def test_need_to_rebuild_survives_restarts_without_a_reboot() -> None:
     # The second start in boot 2 sees its own boot id and an intact log, but must still doubt it.
     disk = MemoryDisk()
     started(disk).append([record(0)])
@@ -280,7 +280,7 @@ def test_doubt_outlives_restarts_in_the_same_boot() -> None:
     assert looked_at(disk.killed(), boot_id="boot 2").complete
 
 
-def test_doubt_survives_a_clean_stop() -> None:
+def test_need_to_rebuild_survives_a_clean_stop() -> None:
     disk = MemoryDisk()
     started(disk).append([record(0)])
     disk = disk.killed()
@@ -491,7 +491,7 @@ def test_killed_process_loses_no_record_that_it_reported(tmp_path: Path) -> None
 
 
 def test_node_that_is_upgraded_on_a_full_disk_stays_readable_for_the_old_release() -> None:
-    """Otherwise it would log deltas and vote as soon as the disk has room again."""
+    """Without the file EARLIER, the node would write new formats once the disk has space."""
     disk = SimulatedDisk("n1", Random(1))
     started(disk).close()
     disk.room = 0
@@ -505,8 +505,8 @@ def test_node_that_is_upgraded_on_a_full_disk_stays_readable_for_the_old_release
 
 
 @pytest.mark.parametrize("is_founder", [True, False])
-def test_feature_level_that_has_begun_survives_a_power_loss(is_founder: bool) -> None:
-    """Otherwise the node could hand over its slots without the exact-key votes cast since then."""
+def test_enabled_feature_level_survives_a_power_loss(is_founder: bool) -> None:
+    """A node that forgot its feature level could transfer replicas without their exact keys."""
     for seed in range(20):
         disk = SimulatedDisk("n1", Random(seed))
         if is_founder:

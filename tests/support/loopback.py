@@ -244,11 +244,11 @@ class Loopback:
         }
 
     async def compared(self) -> None:
-        """Wait until no anti-entropy comparison is running or pending at any node."""
+        """Wait until no anti-entropy exchange is running or pending at any node."""
         await until(self._is_compared)
 
     def _is_compared(self) -> bool:
-        """Return whether all comparisons are done, including those due after a peer's downtime."""
+        """Return whether all anti-entropy is done, including that due after a peer's downtime."""
         rounds = [server.node.rounds for server in self.nodes.values()]
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(

@@ -92,7 +92,7 @@ class DurableLog:
             return b""
 
     def proved(self, partitions: frozenset[int]) -> bool:
-        """Record on disk that these partitions are no longer doubted. Return False on failure."""
+        """Record on disk that these partitions are complete again. Return False on failure."""
         return try_write("the end of a rebuild", self.store.proved, partitions)
 
     def close(self, has_unlogged: bool = False) -> None:

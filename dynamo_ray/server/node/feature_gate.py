@@ -20,7 +20,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
     on exact keys.
     """
 
-    # The old release does not know of votes, and would lose them when it moves a slot.
+    # The old release does not know of votes, and would lose them when it transfers a slot.
 
     def __init__(self, server: Member, log: LogDriver, start_voting: Callable[[], None]) -> None:
         super().__init__(server)

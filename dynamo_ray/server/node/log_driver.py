@@ -89,7 +89,7 @@ class LogDriver(Writer[Persist]):
             await asyncio.wait([self._syncing])
 
     async def clear_doubt(self, partitions: frozenset[int]) -> None:
-        """Stop doubting these partitions, whose data is now known to be complete."""
+        """Let these rebuilt partitions count for read quorums again, once that is on disk."""
 
         def still_to_prove() -> frozenset[int]:
             # Exclude partitions that this node has inherited in the meantime.

@@ -1,4 +1,4 @@
-"""Rebuilds a node's doubted partitions from their other owners, using core/repair/rebuild.py."""
+"""Rebuilds partitions that may lack data from their other owners (core/repair/rebuild.py)."""
 
 from __future__ import annotations
 

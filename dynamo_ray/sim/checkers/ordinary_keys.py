@@ -64,7 +64,7 @@ class KeyOracle:
     partial: bool
     reaped: list[ReapEvent]
     marked: set[bytes]
-    """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
+    """Ids of the puts that some clock marks as duplicates. Clocks may drop old markers."""
 
     def reaped_dots(self, until: int) -> set[Dot]:
         """Return the dots of this key's versions that were garbage-collected by the time `until`.

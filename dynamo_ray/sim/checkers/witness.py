@@ -48,7 +48,7 @@ class Witness:
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
         self.mints_in_chunk: list[Mint] = []
-        """The mints at the start of the input that the inline server is handling."""
+        """The puts at the start of the input that the inline server is handling."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -397,7 +397,7 @@ def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | No
 
 
 def has_seen(state: bytes, other: bytes) -> bool:
-    """Return whether the clock of `state` covers the clock of `other`, ignoring marks."""
+    """Return whether the clock of `state` covers that of `other`, duplicate-put markers aside."""
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))

@@ -1,6 +1,6 @@
 """A simulated operator, who adds, removes and replaces nodes by sending commands to running nodes.
 
-The operator periodically plans the outstanding slot moves from the view of a random node. This
+The operator periodically plans the outstanding transfers from the view of a random node. This
 tests how the cluster handles commands that are based on stale views or that overlap earlier ones.
 """
 

@@ -1,4 +1,4 @@
-"""Runs in which the cluster follows machines that are added, drained, lost and cut off.
+"""Runs in which nodes join and leave as Ray's machines are added, drained, lost and cut off.
 
 Besides the usual checks, no write with W copies may be lost, exact keys may not end up blocked, and
 in the end each machine must have one node with its share.
@@ -72,7 +72,7 @@ class FollowingRun(Run):
             self.after(for_s / 2, partial(setattr, ray, "has_head", True))
 
     def heal(self) -> None:
-        """Bring all machines back, wait until the cluster has followed, and recover as usual."""
+        """Bring all machines back, wait until the nodes match them, and recover as usual."""
         self._is_healed = True
         lost_before = self.lost_writes()  # some may still be in flight from a replaced node
         self.ray.heal()

@@ -1,4 +1,4 @@
-"""A simulated run in which clients also wait for exact keys, and use all of LATER_KINDS on them.
+"""A simulated run in which clients also wait for exact keys, and use the newer operations.
 
 A wait that returns counts as a get in the key's history, which must be linearizable. Once the
 faults have ended, no wait may have missed a change, idle waits may cause no requests, and a write,
@@ -135,7 +135,7 @@ class WaitingWorkload(ExactWorkload):
             self._problems.append(f"idle waits caused {count} requests in {IDLE_S:g} s")
 
     async def _wake(self, driver: ExactWorker) -> None:
-        """Check that each kind of change ends the waits, beginning with those during the faults."""
+        """Check that each kind of write wakes the waiting clients, also those from the faults."""
         steps = (Kind.GET, None, 0), (Kind.PUT, b"1", 0), (Kind.DELETE, None, 0)
         calls: list[ExactCall] = []
         for kind, value, ttl_ms in (*steps, (Kind.PUT, b"2", LEASE_MS)):

@@ -52,7 +52,7 @@ async def channel_with(cluster, view):
 
 @pytest.mark.parametrize("nodes_return", ["before the lookup ends", "after it"])
 def test_lookup_that_found_no_node_does_not_prolong_the_outage(tmp_path, nodes_return):
-    async def story():
+    async def scenario():
         async with looking_up(tmp_path) as (cluster, client, _, results):
 
             async def restart():
@@ -69,11 +69,11 @@ def test_lookup_that_found_no_node_does_not_prolong_the_outage(tmp_path, nodes_r
             assert (await client.exact.get("key")).value == b"value"
             assert useless._server._closing
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_that_has_reconnected_is_kept(tmp_path):
-    async def story():
+    async def scenario():
         async with looking_up(tmp_path) as (cluster, _, place, results):
             first = place._server
             await cluster.start_all()
@@ -83,11 +83,11 @@ def test_coordinator_that_has_reconnected_is_kept(tmp_path):
             assert results.empty()
             assert place._server is first
 
-    run(story())
+    run(scenario())
 
 
 def test_new_addresses_are_used_even_if_they_were_unreachable_during_the_lookup(tmp_path):
-    async def story():
+    async def scenario():
         async with looking_up(tmp_path) as (cluster, client, place, results):
             await start_at_new_ports(cluster, place._server.view)
             found = await channel_with(cluster, cluster.view())
@@ -97,13 +97,13 @@ def test_new_addresses_are_used_even_if_they_were_unreachable_during_the_lookup(
             await asyncio.sleep(1.0)
             assert (await client.exact.get("key")).value == b"value"
 
-    run(story())
+    run(scenario())
 
 
 def test_coordinator_that_knows_no_node_does_not_wait_for_one(tmp_path):
-    async def story():
+    async def scenario():
         began = runtime.monotonic()
         (await channel_with(Loopback(tmp_path, settings=SETTINGS), View())).close()
         assert runtime.monotonic() - began < 0.1
 
-    run(story())
+    run(scenario())

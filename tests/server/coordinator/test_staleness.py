@@ -24,7 +24,7 @@ async def some_left_out(client: AsyncClient) -> Staleness:
 
 
 def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v")
@@ -40,11 +40,11 @@ def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
             held = await client.get_many([KEY % at for at in range(KEYS)])
             assert not any(one.found for one in held.values())
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_staleness_leaves_out_keys_of_a_node_that_is_down(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await cluster.kill_node("n1")
@@ -55,7 +55,7 @@ def test_staleness_leaves_out_keys_of_a_node_that_is_down(tmp_path: Path) -> Non
             with pytest.raises(UnavailableError):
                 await client.staleness(0.1)
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_synchronous_client_measures_staleness(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_synchronous_client_measures_staleness(tmp_path: Path) -> None:
 
 def test_coordinator_counts_each_read_once(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v", w=3)
@@ -78,4 +78,4 @@ def test_coordinator_counts_each_read_once(tmp_path: Path) -> None:
             assert server.coordinator.missed.to_dict()["reads"] == before + 3
             assert ((await client.staleness(0.1)).reads or 0) > 3
 
-    run_for_real(story())
+    run_for_real(scenario())

@@ -18,7 +18,7 @@ from tests.support.loopback import Loopback, Threaded, run, until
 
 
 def test_trace_of_put_and_get_lists_nodes_and_requests(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client, traces = await cluster.connect(), list[Trace]()
             traced = client.with_options(trace=traces.append)
@@ -37,11 +37,11 @@ def test_trace_of_put_and_get_lists_nodes_and_requests(tmp_path: Path) -> None:
             )
             assert {put.attempts[0].coordinator, get.attempts[0].coordinator} <= {"c1", "c2"}
 
-    run(story())
+    run(scenario())
 
 
 def test_trace_shows_a_hung_node_and_its_stand_in(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
             traced = (await cluster.connect()).with_options(trace=traces.append)
@@ -56,11 +56,11 @@ def test_trace_shows_a_hung_node_and_its_stand_in(tmp_path: Path) -> None:
             assert stand_in.hint_for == last and stand_in.said == "merged"
             assert traces[-1].took_ms < steps[last].suspected_ms  # the quorum was reached earlier
 
-    run(story())
+    run(scenario())
 
 
 def test_trace_shows_retry_at_another_coordinator_if_one_hangs(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
             traced = (await cluster.connect()).with_options(trace=traces.append)
@@ -74,11 +74,11 @@ def test_trace_shows_retry_at_another_coordinator_if_one_hangs(tmp_path: Path) -
             silent = traces[tries.index(["c1", "c2"])].attempts[0]
             assert silent.said == "no sign of life" and silent.until_ms is None
 
-    run(story())
+    run(scenario())
 
 
 def test_trace_of_a_failed_request_contains_the_error(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
             traced = (await cluster.connect()).with_options(trace=traces.append, strict=True)
@@ -89,11 +89,11 @@ def test_trace_of_a_failed_request_contains_the_error(tmp_path: Path) -> None:
             assert traces[-1].error == str(raised.value)
             assert "failed after" in str(traces[-1])
 
-    run(story())
+    run(scenario())
 
 
 def test_trace_from_an_older_coordinator_has_no_steps(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             server, traces = cluster.coordinators["c1"], list[Trace]()
             submit = server.submit
@@ -111,14 +111,14 @@ def test_trace_from_an_older_coordinator_has_no_steps(tmp_path: Path) -> None:
             assert [one.attempts[0].steps for one in traces] == [(), ()]
             assert "an earlier version, which reports no steps" in " ".join(str(traces[0]).split())
 
-    run(story())
+    run(scenario())
 
 
 def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> None:
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.transport.session import Session
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             await cluster.settled()
             # Nodes refuse exact keys until their next tick finds their peers reachable.
@@ -135,7 +135,7 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
             assert kinds == [["operate"], ["mint", "merge", "merge"], ["fetch"] * 3]
             assert [one.operation for one in traces] == ["exact put", "put", "exact get"]
 
-    run(story())
+    run(scenario())
 
 
 def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
@@ -152,14 +152,14 @@ def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
 def test_concurrent_operations_have_a_trace_each(tmp_path: Path) -> None:
     """Traced operations are not batched, so that each trace shows one operation's latency."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
             traced = (await cluster.connect()).with_options(trace=traces.append)
             await asyncio.gather(*(traced.get(f"k{at}") for at in range(9)))
             assert sorted(one.keys for one in traces) == [(b"k%d" % at,) for at in range(9)]
 
-    run(story())
+    run(scenario())
 
 
 def test_request_succeeds_if_the_trace_function_raises_an_error(
@@ -168,18 +168,18 @@ def test_request_succeeds_if_the_trace_function_raises_an_error(
     def broken(trace: Trace) -> None:
         raise RuntimeError(trace.title)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await client.with_options(trace=broken).put("k", b"v")
             assert (await client.get("k")).value == b"v"
 
-    run(story())
+    run(scenario())
     assert "a client's trace callback raised an exception" in caplog.text
 
 
 def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             for server in cluster.coordinators.values():
@@ -191,11 +191,11 @@ def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) ->
                 messages.append(str(raised.value))
             assert messages[0] == messages[1]
 
-    run(story())
+    run(scenario())
 
 
 def test_traced_requests_are_counted_in_the_metrics(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             traced = (await cluster.connect()).with_options(trace=lambda trace: None)
             await traced.put("k", b"v")
@@ -204,4 +204,4 @@ def test_traced_requests_are_counted_in_the_metrics(tmp_path: Path) -> None:
             counts = {(op, outcome): count for op, outcome, count in rows}
             assert counts["put", "ok"] == counts["get", "ok"] == 1
 
-    run(story())
+    run(scenario())

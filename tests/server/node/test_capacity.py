@@ -52,7 +52,7 @@ def test_a_full_cluster_refuses_new_data_and_nothing_else(
 ) -> None:
     little_memory(monkeypatch, "2MB")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=THREE) as cluster:
             client = await cluster.connect(**PATIENT)
             count = await fill(client)
@@ -77,13 +77,13 @@ def test_a_full_cluster_refuses_new_data_and_nothing_else(
             assert (await status_of(cluster, client)).healthy
             await client.put("new", VALUE)
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_node_over_its_memory_bound_after_restart_serves_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=THREE) as cluster:
             client = await cluster.connect(**PATIENT)
             await client.put_many({f"key:{i}": VALUE for i in range(150)})
@@ -98,7 +98,7 @@ def test_node_over_its_memory_bound_after_restart_serves_reads(
             await client.delete("key:0")
             assert {n.state for n in (await status_of(cluster, client)).nodes} == {"full"}
 
-    run(story())
+    run(scenario())
 
 
 def test_other_nodes_take_writes_that_a_full_node_refuses(
@@ -106,7 +106,7 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
 ) -> None:
     little_memory(monkeypatch, "1GB")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, coordinators=1, settings=THREE) as cluster:
             client = await cluster.connect(**PATIENT)
             small = cluster.nodes["n1"]
@@ -126,7 +126,7 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
             found = await client.get_many([f"key:{i}" for i in range(250)])
             assert all(one.values == (VALUE,) for one in found.values()) and len(found) == 250
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.1], ids=["quick snapshots", "slow snapshots"])
@@ -153,7 +153,7 @@ def test_overwrites_never_fill_a_small_disk(
     monkeypatch.setattr(RealDisk, "room", admission)
     monkeypatch.setattr(RealDisk, "write", write_slowly)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
             for _ in range(80):
@@ -167,7 +167,7 @@ def test_overwrites_never_fill_a_small_disk(
             await cluster.start_all()
             assert len(cluster.nodes["n1"].node.replica.puts) >= len(kept)
 
-    run(story())
+    run(scenario())
 
 
 def test_put_ids_are_read_back_unless_their_file_is_damaged(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ async def refused(cluster: Loopback, name: str, kind: type[StorageError], match:
 
 
 def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
@@ -63,11 +63,11 @@ def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
             await cluster.settled()
             assert (await client.get("key", r=3, strict=True)).value == b"x"
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_directory_with_invalid_identity_file_is_refused(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
@@ -89,11 +89,11 @@ def test_directory_with_invalid_identity_file_is_refused(tmp_path: Path) -> None
             await cluster.settled()
             assert (await client.get("key", r=3, strict=True)).value == b"x"
 
-    run(story())
+    run(scenario())
 
 
 def test_node_gets_new_port_if_taken_and_all_members_learn_it(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
@@ -110,12 +110,12 @@ def test_node_gets_new_port_if_taken_and_all_members_learn_it(tmp_path: Path) ->
                 await until(lambda: cluster.hints() == 0, 10)
                 assert (await client.get("key", r=3, strict=True)).values == (b"y",)
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_node_keeps_its_port_after_restart(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             before = {name: node.record.port for name, node in cluster.nodes.items() if node.record}
             await cluster.kill_all()
@@ -123,13 +123,13 @@ def test_node_keeps_its_port_after_restart(tmp_path: Path) -> None:
             after = {name: node.record.port for name, node in cluster.nodes.items() if node.record}
             assert before == after
 
-    run(story())
+    run(scenario())
 
 
 def test_node_finds_other_members_after_restart_with_empty_view(tmp_path: Path) -> None:
     """Ray restarts a node with an empty view, so the node must use the view on its disk."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
@@ -141,4 +141,4 @@ def test_node_finds_other_members_after_restart_with_empty_view(tmp_path: Path) 
             assert len(server.view.nodes()) == 3
             await asyncio.wait_for(client.put("key", b"y", w=3), 5)
 
-    run_for_real(story())
+    run_for_real(scenario())

@@ -46,7 +46,7 @@ def one_node(durability: str) -> Settings:
 def test_put_waits_for_fsync_at_durability_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             client = await cluster.connect()
             storage = cluster.nodes["n1"].storage
@@ -68,13 +68,13 @@ def test_put_waits_for_fsync_at_durability_synced(
             await asyncio.gather(put, read, *more)
             assert not cluster.nodes["n1"].log.wants_sync, "a put was answered before its fsync"
 
-    run(story())
+    run(scenario())
 
 
 def test_node_learns_of_an_fsync_that_no_reply_waited_for(tmp_path: Path) -> None:
-    """Until it does, the changed key is neither delivered as a hinted copy nor moved."""
+    """Hinted handoff and transfers of a changed key wait until the node learns of its fsync."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             server = cluster.nodes["n1"]
             await (await cluster.connect()).put("key", b"x")
@@ -87,13 +87,13 @@ def test_node_learns_of_an_fsync_that_no_reply_waited_for(tmp_path: Path) -> Non
             assert replica.queue.pending_at([b"key"])
             await until(lambda: not replica.queue.pending_at([b"key"]), 5)
 
-    run(story())
+    run(scenario())
 
 
 def test_concurrent_puts_share_fsyncs_at_durability_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             client = await cluster.connect()
             storage = cluster.nodes["n1"].storage
@@ -108,13 +108,13 @@ def test_concurrent_puts_share_fsyncs_at_durability_synced(
             await asyncio.gather(*(client.put(f"key:{i}", b"x") for i in range(500)))
             assert 1 <= count[0] < 50
 
-    run(story())
+    run(scenario())
 
 
 def test_put_waits_only_for_log_append_at_durability_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -137,25 +137,25 @@ def test_put_waits_only_for_log_append_at_durability_written(
             assert (await read).value == b"y"
             gate.set()
 
-    run(story())
+    run(scenario())
 
 
 def test_log_is_fsynced_in_background_at_durability_written(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
             await until(lambda: not cluster.nodes["n1"].log.wants_sync, 3)
 
-    run(story())
+    run(scenario())
 
 
 def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """If fsyncs stopped, hint deliveries and slot moves at this node would wait forever."""
+    """If fsyncs stopped, hint deliveries and transfers at this node would wait forever."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             server = cluster.nodes["n1"]
@@ -170,14 +170,14 @@ def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
             await client.put("key", b"y")
             await until(lambda: not server.log.wants_sync, 5)
 
-    run(story())
+    run(scenario())
 
 
 def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await cluster.kill_node("n1")
@@ -200,7 +200,7 @@ def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
             gate.set()
             await until(lambda: cluster.hints() == 0)
 
-    run(story())
+    run(scenario())
 
 
 def test_loopback_cluster_never_calls_fsync(
@@ -211,7 +211,7 @@ def test_loopback_cluster_never_calls_fsync(
     monkeypatch.setattr(disk_module, "_sync", fsyncs.append)
     monkeypatch.setattr(os, "fsync", fsyncs.append)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -221,14 +221,14 @@ def test_loopback_cluster_never_calls_fsync(
             await cluster.kill_node("n1")
             await cluster.start_node("n1", first_start=False)
 
-    run(story())
+    run(scenario())
     assert fsyncs == []
 
 
 def test_put_does_not_wait_for_the_log_at_durability_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("memory"), **ONE) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -238,7 +238,7 @@ def test_put_does_not_wait_for_the_log_at_durability_memory(
             assert node._appends, "the append should still be pending"
             held.set()
 
-    run(story())
+    run(scenario())
 
 
 class FullDisk:
@@ -275,7 +275,7 @@ def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 0.05)
     disks = [FullDisk(monkeypatch, tmp_path / f"n{i}", small_too=True) for i in (1, 2, 3)]
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(durability=durability)
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
@@ -297,7 +297,7 @@ def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
             await client.put("key", b"newer", context=written.context)
             assert (await client.get("key", strict=True)).values == (b"newer",)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
@@ -308,7 +308,7 @@ def test_a_full_disk_makes_a_node_read_only(
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 0.05)
     full = FullDisk(monkeypatch, tmp_path / "n1", small_too=True)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=Settings(durability=durability)) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -334,7 +334,7 @@ def test_a_full_disk_makes_a_node_read_only(
                 assert cluster.states_of(key)["n1"] == states["n1"], "the log and the map differ"
             await load.check(client)
 
-    run(story())
+    run(scenario())
 
 
 def test_single_put_is_undone_if_the_log_append_fails(
@@ -342,7 +342,7 @@ def test_single_put_is_undone_if_the_log_append_fails(
 ) -> None:
     full = FullDisk(monkeypatch, tmp_path / "n1", small_too=True)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"before")
@@ -354,7 +354,7 @@ def test_single_put_is_undone_if_the_log_append_fails(
             assert (await client.get("key")).values == (b"before",)
             assert not node._appends and not node.node._waiting
 
-    run(story())
+    run(scenario())
 
 
 def test_puts_are_refused_and_reads_served_while_all_disks_are_full(
@@ -363,7 +363,7 @@ def test_puts_are_refused_and_reads_served_while_all_disks_are_full(
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 0.05)
     disks = [FullDisk(monkeypatch, tmp_path / f"n{i}", small_too=True) for i in (1, 2, 3)]
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"before", w=3)
@@ -381,7 +381,7 @@ def test_puts_are_refused_and_reads_served_while_all_disks_are_full(
             await client.put("key", b"after")
             assert (await client.get("key", r=3, strict=True)).values == (b"after",)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("where", ["sync", "append"])
@@ -400,7 +400,7 @@ def test_a_failed_fsync_ends_the_node(
 
     monkeypatch.setattr(os, "_exit", end)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
@@ -416,12 +416,12 @@ def test_a_failed_fsync_ends_the_node(
             monkeypatch.undo()
             await cluster.kill_node("n1")
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=4)  # each partition is a file with its own fsync
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
@@ -448,13 +448,13 @@ def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> Non
                     and not node.storage.recovery["suspect"]
                 )
 
-    run(story())
+    run(scenario())
 
 
 def test_large_log_appends_run_in_a_thread(tmp_path: Path) -> None:
     """Large appends leave the event loop, and writes that arrive meanwhile keep their order."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect(timeout_s=9)
             in_threads: list[int] = []
@@ -474,11 +474,11 @@ def test_large_log_appends_run_in_a_thread(tmp_path: Path) -> None:
             found = await client.get_many([f"large:{i}" for i in range(6)], r=2, strict=True)
             assert all(one.values == (large + b"2",) for one in found.values())
 
-    run(story())
+    run(scenario())
 
 
 def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             node, in_threads, replies = cluster.nodes["n1"], list[int](), list[bytes]()
             await (await cluster.connect()).put("key", b"x")
@@ -493,7 +493,7 @@ def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> Non
                 await until(lambda: replies)
                 assert replies.pop() == b"answer" and bool(in_threads) is is_large
 
-    run(story())
+    run(scenario())
 
 
 def _count(node: NodeServer, calls: list[int]) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.core.exact import gc as sweep
+from dynamo_ray.core.exact import gc as exact_gc
 from dynamo_ray.core.exact import proposer
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
@@ -36,7 +36,7 @@ def test_estimate_is_close_to_the_memory_that_exact_keys_take(
 ) -> None:
     monkeypatch.setattr(proposer, "MAX_PREPARED", 0)  # its size does not grow with the keys
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             exact, node = (await cluster.connect()).exact, cluster.nodes["n1"].node
 
@@ -54,14 +54,16 @@ def test_estimate_is_close_to_the_memory_that_exact_keys_take(
                 tracemalloc.stop()
             assert 0.85 < (after[1] - before[1]) / (after[0] - before[0]) < 1.3
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("way_out", ["expiry", "deletes"])
-def test_cluster_warns_then_refuses_then_frees_itself(tmp_path: Path, monkeypatch, way_out) -> None:
-    monkeypatch.setattr(sweep, "ID_RETENTION_MS", 2000)
+def test_filling_cluster_warns_then_refuses_writes_then_frees_memory(
+    tmp_path: Path, monkeypatch, way_out
+) -> None:
+    monkeypatch.setattr(exact_gc, "ID_RETENTION_MS", 2000)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with small_cluster(tmp_path) as cluster:
             client, keys, warned_at = await cluster.connect(), [], 0
             ttl_s = 20 if way_out == "expiry" else None
@@ -84,11 +86,11 @@ def test_cluster_warns_then_refuses_then_frees_itself(tmp_path: Path, monkeypatc
             await until(lambda: all(memory.used < 100_000 for memory in memories), 25)
             await client.exact.put("new", bytes(500))
 
-    run(story())
+    run(scenario())
 
 
 def test_burst_of_large_exact_values_stops_at_the_memory_limit(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with small_cluster(tmp_path) as cluster:
             exact = (await cluster.connect()).exact
             for key, value in new_keys(18, bytes(100_000)).items():
@@ -97,13 +99,13 @@ def test_burst_of_large_exact_values_stops_at_the_memory_limit(tmp_path: Path) -
                 for key, value in new_keys(4, bytes(100_000)).items():
                     await exact.put(key, value)
 
-    run(story())
+    run(scenario())
 
 
 def test_full_disks_make_exact_writes_unavailable_rather_than_invalid(
     tmp_path: Path, monkeypatch
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 3, 1, Settings(partitions=2)) as cluster:
             exact = (await cluster.connect()).exact
             monkeypatch.setattr(WriteAdmission, "exact_refusal", lambda *_: READ_ONLY)
@@ -112,4 +114,4 @@ def test_full_disks_make_exact_writes_unavailable_rather_than_invalid(
                     await write()
                 assert failed.value.retryable
 
-    run(story())
+    run(scenario())

@@ -76,14 +76,16 @@ def sent(monkeypatch):
     return counts
 
 
-def test_registers_level_off_under_constant_writes(tmp_path: Path, monkeypatch) -> None:
-    """Steps of the minimum size are far too small here, as they are on a busy node."""
+def test_number_of_stored_exact_keys_stays_bounded_if_they_expire(
+    tmp_path: Path, monkeypatch
+) -> None:
+    """Garbage collection must enlarge its batches to keep up, as on a busy node."""
     monkeypatch.setattr(gc, "REMOVALS_PER_STEP", 1)
     monkeypatch.setattr(gc, "CHECKS_PER_STEP", 1)
     monkeypatch.setattr(gc, "PAUSE_MS", 1000)
     per_s, lasting = 500, 500
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put_many(new_keys(lasting // 2))
@@ -98,7 +100,7 @@ def test_registers_level_off_under_constant_writes(tmp_path: Path, monkeypatch) 
             await until(lambda: {*map(registers, cluster.nodes.values())} == {lasting}, 20)
             assert {*map(values, cluster.nodes.values())} == {lasting}
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -109,12 +111,12 @@ def test_registers_level_off_under_constant_writes(tmp_path: Path, monkeypatch) 
         (RETENTION_S + 1, 0, ["prepare", "accept", "forget"]),
     ],
 )
-def test_removal_takes_few_rounds_and_batches_them(
+def test_garbage_collection_takes_few_paxos_rounds_and_batches_them(
     tmp_path: Path, monkeypatch, sent, ttl_s, max_prepared, steps
 ) -> None:
     monkeypatch.setattr("dynamo_ray.core.exact.proposer.MAX_PREPARED", max_prepared)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             await (await cluster.connect()).exact.put_many(new_keys(1000), ttl_s=ttl_s)
             sent.clear()
@@ -122,11 +124,11 @@ def test_removal_takes_few_rounds_and_batches_them(
             assert sent.pop("messages") < 150
             assert sent == dict.fromkeys(steps, 2 * 1000)
 
-    run(story())
+    run(scenario())
 
 
-def test_deleted_keys_leave_at_once_when_their_time_has_come(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_tombstones_are_collected_as_soon_as_their_retention_ends(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact, keys = (await cluster.connect()).exact, new_keys(2000)
             await exact.put_many(keys, ttl_s=86_400)
@@ -135,11 +137,11 @@ def test_deleted_keys_leave_at_once_when_their_time_has_come(tmp_path: Path) -> 
             assert {*map(registers, cluster.nodes.values())} == {len(keys)}
             await emptied(cluster, 1)
 
-    run(story())
+    run(scenario())
 
 
-def test_backlog_is_not_piled_up_in_front_of_clients(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_garbage_collection_backlog_does_not_delay_clients(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
             await (await cluster.connect()).exact.delete_many(new_keys(1000))
             first, _, last = cluster.owners_of(b"any")
@@ -150,11 +152,11 @@ def test_backlog_is_not_piled_up_in_front_of_clients(tmp_path: Path) -> None:
             cluster.wake(last)
             await emptied(cluster, 1)
 
-    run(story())
+    run(scenario())
 
 
-def test_renewed_key_has_one_entry_in_the_index(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_renewed_key_has_one_entry_in_the_expiry_index(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             for _ in range(10):
@@ -163,11 +165,11 @@ def test_renewed_key_has_one_entry_in_the_index(tmp_path: Path) -> None:
                 assert [node.node.exact.tracked_keys for node in cluster.nodes.values()] == [1] * 3
                 assert (await exact.get("lease")).found
 
-    run(story())
+    run(scenario())
 
 
 def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact, deleted = (await cluster.connect()).exact, new_keys(1500)
             await exact.put_many(new_keys(1500), ttl_s=1)
@@ -177,11 +179,11 @@ def test_keys_from_before_a_restart_are_removed(tmp_path: Path) -> None:
             assert {*map(registers, cluster.nodes.values())} == {3000}
             await emptied(cluster, RETENTION_S + 1)
 
-    run(story())
+    run(scenario())
 
 
 def test_moved_keys_leave_the_source_and_expire_at_the_target(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put_many(new_keys(500), ttl_s=20)
@@ -196,11 +198,11 @@ def test_moved_keys_leave_the_source_and_expire_at_the_target(tmp_path: Path) ->
             assert [values(cluster.nodes[name]) for name in ("n4", "n5", "n6")] == [500] * 3
             await emptied(cluster, 22)
 
-    run(story())
+    run(scenario())
 
 
-def test_values_and_tombstones_go_while_an_owner_is_down(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_expired_keys_are_collected_while_an_owner_is_down(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put_many(new_keys(500), ttl_s=1)
@@ -213,14 +215,14 @@ def test_values_and_tombstones_go_while_an_owner_is_down(tmp_path: Path) -> None
             await cluster.start_node("n1", first_start=False)
             await emptied(cluster, 4 * RETENTION_S)
 
-    run(story())
+    run(scenario())
 
 
 def test_owner_that_missed_a_renewal_catches_up_and_removes_nothing(tmp_path: Path, sent) -> None:
     """The new values are so large that the other owners cannot send them in one reply."""
     limits = Limits(value_bytes=2**14, sibling_bytes=2**14, batch_bytes=2**16, frame_bytes=2**20)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, 3, settings=Settings(partitions=1, limits=limits)) as cluster:
             exact, keys = (await cluster.connect()).exact, new_keys(100)
             first = cluster.owners_of(b"any")[0]
@@ -235,13 +237,11 @@ def test_owner_that_missed_a_renewal_catches_up_and_removes_nothing(tmp_path: Pa
             await asyncio.sleep(3)
             assert not sent
 
-    run(story())
+    run(scenario())
 
 
-def test_removal_that_keeps_failing_is_tried_less_and_less(
-    tmp_path: Path, monkeypatch, sent
-) -> None:
-    async def story() -> None:
+def test_failing_garbage_collection_backs_off(tmp_path: Path, monkeypatch, sent) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
             await (await cluster.connect()).exact.delete("key")
             acceptor = cluster.nodes[cluster.owners_of(b"key")[2]].node.exact.acceptor
@@ -254,11 +254,11 @@ def test_removal_that_keeps_failing_is_tried_less_and_less(
                 assert 0 < sent["messages"] <= 2 * 2 * 5  # two owners ask two others
             await emptied(cluster, 2 * RETENTION_S)
 
-    run(story())
+    run(scenario())
 
 
 def test_register_with_only_a_promise_is_removed_and_the_promise_kept(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
             await (await cluster.connect()).exact.get("key")
             node = cluster.nodes["n1"]
@@ -272,14 +272,14 @@ def test_register_with_only_a_promise_is_removed_and_the_promise_kept(tmp_path: 
             await emptied(cluster, 1)
             assert acceptor.register(0, b"key").promised == ballot
 
-    run(story())
+    run(scenario())
 
 
 def test_disk_space_of_removed_keys_is_freed_without_further_writes(tmp_path: Path) -> None:
     def on_disk() -> int:
         return sum(one.stat().st_size for one in tmp_path.glob("n1/exact/**/*") if one.is_file())
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=8, times=Times(snapshot_s=10))
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             await (await cluster.connect()).exact.put_many(new_keys(1000, bytes(1000)), ttl_s=1)
@@ -287,13 +287,13 @@ def test_disk_space_of_removed_keys_is_freed_without_further_writes(tmp_path: Pa
             await asyncio.sleep(25)
             assert on_disk() < 50_000
 
-    run(story())
+    run(scenario())
 
 
 def test_listing_omits_expired_values_before_they_are_removed(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(Remover, "remove", lambda *_: [])
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             exact = (await cluster.connect()).exact
             await exact.put_many(new_keys(2500), ttl_s=1)
@@ -309,4 +309,4 @@ def test_listing_omits_expired_values_before_they_are_removed(tmp_path: Path, mo
             assert [key async for key in exact.keys("")] == [b"lasting"]
             assert values(cluster.nodes["n3"]) == 2501
 
-    run(story())
+    run(scenario())

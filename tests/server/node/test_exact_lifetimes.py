@@ -1,4 +1,4 @@
-"""Tests that punctual lifetimes end on time and leases never early, across restarts and moves."""
+"""Tests that Redis TTLs end on time and leases never early, across restarts and transfers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TTL_S = 20
 
 
 async def set_without_margin(cluster: Loopback, key: bytes, ttl_ms: int) -> None:
-    """Write a value with a punctual lifetime, as the Redis server in a coordinator does."""
+    """Write a value with a TTL without drift margin, as the Redis server does."""
     id_ = runtime.wall_ms().to_bytes(8, "big") + os.urandom(8)
     request = ClientExact([key], [Kind.SET], [b"value"], [None], [ttl_ms], [id_])
     done = asyncio.get_running_loop().create_future()
@@ -62,8 +62,8 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
 
 
 @pytest.mark.parametrize("event", [nothing, restart, move])
-def test_punctual_value_ends_on_time_and_a_lease_is_timed_from_zero(tmp_path: Path, event) -> None:
-    async def story() -> None:
+def test_redis_ttl_ends_on_time_but_the_timer_of_a_lease_restarts(tmp_path: Path, event) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()
             await set_without_margin(cluster, b"punctual", 1000 * TTL_S)
@@ -77,29 +77,29 @@ def test_punctual_value_ends_on_time_and_a_lease_is_timed_from_zero(tmp_path: Pa
             assert await found_at(cluster, timed_from + 1.015 * TTL_S) == {b"lease"}
             assert await found_at(cluster, ended + 1.02 * TTL_S + 0.3) == set()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("event", [nothing, restart, move])
 def test_system_clock_that_jumps_ahead_does_not_shorten_a_lease(tmp_path: Path, event) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
             exact, began = (await cluster.connect()).exact, runtime.monotonic()
             await set_without_margin(cluster, b"punctual", 1000 * TTL_S)
             await exact.put("lease", b"mine", ttl_s=TTL_S)
             asyncio.get_running_loop().wall_offset_s += 3600
             await event(cluster)
-            # Owners that have timed a punctual value from its write do not use the system clock.
+            # Owners that have timed such a value from its write do not use the system clock.
             expected = {b"punctual", b"lease"} if event is nothing else {b"lease"}
             assert await found_at(cluster, began + TTL_S - 0.05) == expected
 
-    run(story())
+    run(scenario())
 
 
 def test_lifetime_over_100_years_survives_backup_and_restore(tmp_path: Path) -> None:
     ttls_ms = {b"long": 3 * TTL_MAX_MS, b"longest": 2**63 - 1}
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path / "old", nodes=3, settings=SETTINGS) as cluster:
             for key, ttl_ms in ttls_ms.items():
                 await set_without_margin(cluster, key, ttl_ms)
@@ -111,4 +111,4 @@ def test_lifetime_over_100_years_survives_backup_and_restore(tmp_path: Path) -> 
             for key, ttl_ms in ttls_ms.items():
                 assert (await exact.get(key)).left_s == pytest.approx(ttl_ms / 1000, abs=10)
 
-    run(story())
+    run(scenario())

@@ -52,15 +52,15 @@ def disk(monkeypatch):
     return disk
 
 
-def test_node_votes_once_its_disk_can_store_the_note(tmp_path, disk) -> None:
-    async def story() -> None:
+def test_node_votes_once_its_disk_can_store_the_voted_file(tmp_path, disk) -> None:
+    async def scenario() -> None:
         disk.failures = 3
         async with Loopback(tmp_path, nodes=1, settings=ALONE) as cluster:
             client = await cluster.connect(timeout_s=2)
             assert await retried(lambda: client.exact.add("n")) == 1
             assert not disk.failures
 
-    run(story())
+    run(scenario())
 
 
 class Registers:
@@ -88,14 +88,14 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     return ExactKeyDriver(server, server, registers)
 
 
-def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:
+def test_no_vote_is_logged_before_the_voted_file_exists() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
         PersistVotes(position, [0], [key], [b"state"])
         for position, key in enumerate((META_KEY, b"key", META_KEY), start=1)
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         registers, confirmed = Registers(), []
         driver = driver_of(registers, confirmed)
         for record in (founded, vote, learned):
@@ -107,11 +107,11 @@ def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:
         await until(lambda: confirmed)
         assert registers.logged == [founded, vote, learned] and confirmed == [1]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_node_whose_first_record_comes_from_another_node_logs_it_after_the_note() -> None:
-    async def story() -> None:
+def test_transferred_votes_are_logged_only_after_the_voted_file_exists() -> None:
+    async def scenario() -> None:
         registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
         driver_of(registers, []).persist(received)
         await asyncio.sleep(0.05)
@@ -120,4 +120,4 @@ def test_node_whose_first_record_comes_from_another_node_logs_it_after_the_note(
         await until(lambda: registers.logged)
         assert registers.logged == [received]
 
-    asyncio.run(story())
+    asyncio.run(scenario())

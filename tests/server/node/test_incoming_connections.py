@@ -31,7 +31,7 @@ def is_one_of_each_pair(cluster: Loopback) -> bool:
 
 
 def test_only_one_node_of_each_pair_pings_also_after_a_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, coordinators=1) as cluster:
             await until(lambda: is_one_of_each_pair(cluster))
             await cluster.kill_node("n2")
@@ -39,11 +39,11 @@ def test_only_one_node_of_each_pair_pings_also_after_a_restart(tmp_path: Path) -
             await until(lambda: is_one_of_each_pair(cluster))
             await cluster.settled()
 
-    run(story())
+    run(scenario())
 
 
 def test_all_nodes_suspect_a_hung_node_until_it_resumes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=4, coordinators=1) as cluster:
             await until(lambda: is_one_of_each_pair(cluster))
             hung = cluster.nodes["n3"].me
@@ -53,7 +53,7 @@ def test_all_nodes_suspect_a_hung_node_until_it_resumes(tmp_path: Path) -> None:
             cluster.wake("n3")
             await cluster.settled()
 
-    run(story())
+    run(scenario())
 
 
 def test_node_address_is_read_only_from_the_status_of_a_node() -> None:
@@ -74,7 +74,7 @@ def test_node_address_is_read_only_from_the_status_of_a_node() -> None:
 
 def test_one_way_connection_loss_is_detected_by_both_nodes(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             await until(lambda: is_one_of_each_pair(cluster))
             first, second = cluster.nodes["n1"], cluster.nodes["n2"]
@@ -94,7 +94,7 @@ def test_one_way_connection_loss_is_detected_by_both_nodes(tmp_path: Path) -> No
                 await cluster.settled()
                 await until(lambda: is_one_of_each_pair(cluster))
 
-    run(story())
+    run(scenario())
 
 
 def wires_between(speaker: NodeServer, deaf: NodeServer) -> list[Any]:

@@ -99,7 +99,7 @@ def test_watchdog_records_end_of_node_whose_children_are_killed(
     disk.close()
 
 
-def test_watchdog_exits_without_end_record_if_node_closes_its_log(
+def test_watchdog_exits_without_ended_file_if_node_closes_its_log(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     watchdog = pid_of_watchdog(node)

@@ -44,7 +44,7 @@ def test_each_request_is_timed_once_by_its_kind(
     if way == "Python":
         monkeypatch.setenv(ENVIRONMENT, "0")
 
-    async def story() -> list[dict[str, Any]]:
+    async def scenario() -> list[dict[str, Any]]:
         settings = Settings(durability=durability)
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
@@ -55,7 +55,7 @@ def test_each_request_is_timed_once_by_its_kind(
             await client.exact.put("n", b"1")
             return [node.status()["metrics"] for node in cluster.nodes.values()]
 
-    nodes = run(story())
+    nodes = run(scenario())
     took = [counts_of(node["dynamo_node_request_seconds"]) for node in nodes]
     total = {kind: sum(one.get(kind, 0) for one in took) for kind in ("mint", "merge", "fetch")}
     # The last requests may still be in flight when the client has its answer, and a slow node
@@ -103,7 +103,7 @@ def test_refused_requests_are_counted_but_not_timed() -> None:
 
 
 def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
-    async def story() -> list[dict[str, Any]]:
+    async def scenario() -> list[dict[str, Any]]:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put_many({f"key {i}": b"v" for i in range(100)})
@@ -111,7 +111,7 @@ def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
             members: list[Any] = [*cluster.nodes.values(), *cluster.coordinators.values()]
             return [one.status()["metrics"] for one in members]
 
-    for metrics in run_for_real(story()):
+    for metrics in run_for_real(scenario()):
         assert len(json.dumps(metrics)) < 8000
         for name, rows in metrics.items():
             family = FAMILIES[name]

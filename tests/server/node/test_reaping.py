@@ -51,7 +51,7 @@ def is_logged(server: NodeServer) -> bool:
 
 
 def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(KEYS, b"x" * 100))
@@ -63,7 +63,7 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
             except TimeoutError:
                 pytest.fail(what_is_left(cluster))
             assert held(cluster, "stays")
-            # Writing the reaped key again starts a new life (rule new-lives).
+            # Writing the reaped key again starts a new key epoch (rule new-lives).
             await client.put(KEYS[0], b"again", w=3)
             assert (await client.get(KEYS[0], r=3, strict=True)).value == b"again"
             # Wait for the logs to catch up with the maps, or the kill could roll back a removal.
@@ -74,11 +74,11 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
             assert not any(held(cluster, key) for key in [*KEYS[1:], "expiring"])
             assert all(len(held(cluster, key)) == 3 for key in ("stays", KEYS[0]))
 
-    run(story(), 80)
+    run(scenario(), 80)
 
 
 def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(KEYS, b"x"))
@@ -98,4 +98,4 @@ def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) ->
             await cluster.start_node("n5", first_start=False)
             await until(lambda: not any(held(cluster, key) for key in KEYS), 20)
 
-    run(story(), 40)
+    run(scenario(), 40)

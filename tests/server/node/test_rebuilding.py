@@ -19,8 +19,10 @@ async def crash_all(cluster: Loopback) -> None:
         await cluster.kill_node(name)
 
 
-def test_nodes_are_compared_and_count_again_after_a_power_loss(tmp_path: Path, monkeypatch) -> None:
-    async def story() -> None:
+def test_nodes_rebuild_and_count_for_quorums_again_after_a_power_loss(
+    tmp_path: Path, monkeypatch
+) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             keys = [f"k{i}" for i in range(300)]
@@ -38,13 +40,13 @@ def test_nodes_are_compared_and_count_again_after_a_power_loss(tmp_path: Path, m
             assert sum(one.found for one in found.values()) == len(keys)
             assert not any(one.degraded for one in found.values())
 
-    run(story())
+    run(scenario())
 
 
 def test_rebuild_of_many_partitions_waits_without_connections(tmp_path: Path) -> None:
     """Requests that fail at once must not recurse, or 2,048 partitions would overflow the stack."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = settings_from({"partitions": 2048})
         async with Loopback(tmp_path, nodes=3, coordinators=0, settings=settings) as cluster:
             server = cluster.nodes["n1"]
@@ -55,11 +57,11 @@ def test_rebuild_of_many_partitions_waits_without_connections(tmp_path: Path) ->
             server.rebuild.on_tick(frozenset(), 1e9)
             assert server.node.replica.in_doubt
 
-    run(story())
+    run(scenario())
 
 
 def test_node_with_lost_disk_copies_data_before_it_counts(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v")
@@ -71,7 +73,7 @@ def test_node_with_lost_disk_copies_data_before_it_counts(tmp_path: Path) -> Non
             await until(lambda: not server.node.replica.in_doubt, 20)
             assert cluster.states_of(b"k")[name] is not None
 
-    run(story())
+    run(scenario())
 
 
 def test_rebuild_copies_large_states_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
@@ -80,7 +82,7 @@ def test_rebuild_copies_large_states_in_pages_that_fit_a_frame(tmp_path: Path) -
     limits = {"value_bytes": 4096, "sibling_bytes": 8192, "batch_bytes": 8192, "frame_bytes": 16384}
     settings = settings_from({"partitions": 1, "limits": limits})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             for i in range(25):
@@ -91,14 +93,14 @@ def test_rebuild_copies_large_states_in_pages_that_fit_a_frame(tmp_path: Path) -
             await until(lambda: not server.node.replica.in_doubt, 20)
             assert len(server.node.replica.maps[0]) == 25
 
-    run(story())
+    run(scenario())
 
 
-def test_empty_node_does_not_clear_doubt_of_another_empty_node(tmp_path: Path) -> None:
+def test_wiped_node_cannot_rebuild_from_another_wiped_node(tmp_path: Path) -> None:
     """With W=3 one other owner's data is enough, but only if that owner has no doubt itself."""
     settings = settings_from({"partitions": 4, "w": 3, "r": 1})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v")
@@ -115,11 +117,11 @@ def test_empty_node_does_not_clear_doubt_of_another_empty_node(tmp_path: Path) -
             await until(lambda: not n1.node.replica.in_doubt and not n2.node.replica.in_doubt, 20)
             assert None not in cluster.states_of(b"k").values()
 
-    run(story())
+    run(scenario())
 
 
-def test_doubt_is_cleared_only_after_appends_in_progress(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_rebuild_completes_only_after_the_appends_in_progress(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             server = cluster.nodes["n1"]
             held = runtime.Event()
@@ -131,11 +133,11 @@ def test_doubt_is_cleared_only_after_appends_in_progress(tmp_path: Path) -> None
             await asyncio.wait_for(proof, 5)
             assert appending.done()
 
-    run(story())
+    run(scenario())
 
 
 def test_partitions_stay_doubted_while_other_nodes_are_down(tmp_path: Path, monkeypatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v")
@@ -147,4 +149,4 @@ def test_partitions_stay_doubted_while_other_nodes_are_down(tmp_path: Path, monk
             with pytest.raises(UnavailableError):
                 await client.get("never written", timeout_s=0.5)
 
-    run(story())
+    run(scenario())

@@ -145,7 +145,7 @@ def copied(store: RegisterStore) -> list[dict[bytes, bytes]]:
 
 
 def test_register_is_reported_synced_only_after_the_fsync(home: Home, disk: type[Watched]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, first=b"\0")
         await home.all_synced()
@@ -157,11 +157,11 @@ def test_register_is_reported_synced_only_after_the_fsync(home: Home, disk: type
         await home.all_synced()
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_closed_register_store_still_reports_its_status(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, key=b"\0")
         await home.all_synced()
@@ -169,13 +169,13 @@ def test_closed_register_store_still_reports_its_status(home: Home) -> None:
         await store.close()
         assert store.status() == {**before, "log_bytes": 0}
 
-    run(story())
+    run(scenario())
 
 
 def test_records_written_together_share_one_fsync(home: Home, disk: type[Watched]) -> None:
     """Records that arrive during a write also share the next fsync."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, first=b"\0")
         await home.all_synced()
@@ -195,7 +195,7 @@ def test_records_written_together_share_one_fsync(home: Home, disk: type[Watched
         assert len(disk.syncs) == 3
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_synced_registers_survive_a_kill_at_any_moment(home: Home) -> None:
@@ -229,17 +229,17 @@ def test_synced_registers_survive_a_kill_at_any_moment(home: Home) -> None:
         synced |= {key: position for position, key in written.items() if position <= home.synced}
         home.synced = home.position
 
-    async def story() -> None:
+    async def scenario() -> None:
         synced: dict[bytes, int] = {}
         for _ in range(25):
             await life(synced)
         assert len(synced) == 40
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_full_disk_fails_only_the_writes_in_progress(home: Home, disk: type[Watched]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, key=b"\0before")
         await home.all_synced()
@@ -255,13 +255,13 @@ def test_full_disk_fails_only_the_writes_in_progress(home: Home, disk: type[Watc
         assert store.maps[3] == {b"key": b"\0before"} and store.maps[1] == {b"other": b"\0after"}
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_records_queued_behind_a_failed_append_fail_too(home: Home, disk: type[Watched]) -> None:
     """A queued record may depend on the change that the failed append rolls back."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, first=b"\0")
         await home.all_synced()
@@ -277,13 +277,13 @@ def test_records_queued_behind_a_failed_append_fail_too(home: Home, disk: type[W
         assert home.failures == [True] and home.synced == 1
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_register_store_on_a_full_disk_writes_once_there_is_space(
     home: Home, disk: type[Watched]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, key=b"\0before")
         await home.all_synced()
@@ -301,7 +301,7 @@ def test_register_store_on_a_full_disk_writes_once_there_is_space(
         await home.all_synced()
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_register_store_opens_without_disk_space_for_its_folder(
@@ -309,7 +309,7 @@ def test_register_store_opens_without_disk_space_for_its_folder(
 ) -> None:
     """After an upgrade on a full disk, writes fail until there is space and then succeed."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         await home.start().close()
         _remove_folder(home)
         disk.is_full = True
@@ -324,7 +324,7 @@ def test_register_store_opens_without_disk_space_for_its_folder(
         await store.close()
         assert home.start().maps[3] == {b"key": b"\0later"}
 
-    run(story())
+    run(scenario())
 
 
 def test_a_failed_fsync_ends_the_process_and_says_why(
@@ -336,7 +336,7 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
         ended.append(code)
         raise SystemError("the process would have ended here")
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         monkeypatch.setattr(os, "_exit", end)
@@ -351,24 +351,24 @@ def test_a_failed_fsync_ends_the_process_and_says_why(
         assert store.doubted == EVERY and not store.is_new
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_register_that_begins_like_a_delta_is_refused(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         with pytest.raises(ValueError, match="delta"):
             home.put(store, key=DELTA)
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 # ---- whether the node has voted
 
 
 def test_register_store_is_new_until_voting_begins(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         assert store.is_new and not store.doubted and not any(store.maps)
         await store.close()
@@ -381,7 +381,7 @@ def test_register_store_is_new_until_voting_begins(home: Home) -> None:
         assert all(list(of) == [META_KEY] for of in store.maps)
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def _remove_folder(home: Home) -> None:
@@ -403,7 +403,7 @@ def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
 ) -> None:
     """A partition stays doubted across restarts until its initial record is written again."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         await store.close()
@@ -420,11 +420,11 @@ def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
         assert not store.is_new and store.doubted == EVERY - {2}
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_removed_voted_file_is_written_again(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         await store.close()
@@ -437,13 +437,13 @@ def test_removed_voted_file_is_written_again(home: Home) -> None:
         assert not store.is_new and store.doubted == EVERY
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
     home: Home, disk: type[Watched]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         await store.close()
@@ -462,14 +462,14 @@ def test_voted_file_that_did_not_fit_is_written_before_the_next_vote(
         assert not store.is_new and store.doubted == EVERY
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_path: Path) -> None:
     shutil.copytree(FORMAT1, tmp_path / "data")
     founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
 
-    async def story() -> None:
+    async def scenario() -> None:
         for member in founded.config.members:
             home.folder, home.config, home.member = (
                 founded.folder / member.name,
@@ -480,11 +480,11 @@ def test_directory_of_older_version_has_a_new_register_store(home: Home, tmp_pat
             assert store.is_new and not store.doubted
             await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_missing_identity_error_says_how_to_recover(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         await store.close()
@@ -496,11 +496,11 @@ def test_missing_identity_error_says_how_to_recover(home: Home) -> None:
         assert store.doubted == EVERY
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         home.put_rows(store, [(1, b"key", b"\0 the register")])
@@ -518,7 +518,7 @@ def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None
         )
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 # ---- snapshots
@@ -532,7 +532,7 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 32)
     rng = random.Random(2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         while not any(path.parent.name > "snap-0000000000000002" for path in _manifests(home)):
@@ -551,7 +551,7 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
         assert copied(store) == held and not store.doubted
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_is_valid_only_once_the_log_has_its_contents(
@@ -570,7 +570,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
 
     monkeypatch.setattr(snapshots, "copy_slice", change_and_copy)
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, keys=b"\0kept")
         await until(lambda: copied_at == [0, 1, 2, 3])
@@ -585,7 +585,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
         assert store.maps[0] == {b"keys": b"\0kept"}
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def _manifests(home: Home) -> list[Path]:
@@ -599,7 +599,7 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
     monkeypatch.setattr(snapshots, "pause_after", lambda took_s, cpu_s, size: 5.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         home.put(store, keys=b"\0" * 1000)
         await until(lambda: list((home.folder / "exact").glob("snap-*/*")))
@@ -609,11 +609,11 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
         assert store.maps[0] == {b"keys": b"\0" * 1000}
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_register_store_status_reports_its_sizes(home: Home) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = home.start()
         await home.begin(store)
         home.put(store, **{f"key{i}": b"\0" * 100 for i in range(100)})
@@ -623,7 +623,7 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
         assert status["log_bytes"] > 10_000 and status["fsync_ms"] >= 0
         await store.close()
 
-    run(story())
+    run(scenario())
 
 
 def test_node_closed_before_its_first_vote_writes_no_voted_file(
@@ -639,7 +639,7 @@ def test_node_closed_before_its_first_vote_writes_no_voted_file(
 
     monkeypatch.setattr(NodeStorage, "persist_view", late)
 
-    async def story() -> None:
+    async def scenario() -> None:
         closed.clear()
         cluster = Loopback(tmp_path, nodes=3)
         server = await cluster.start_node("n1")
@@ -649,5 +649,5 @@ def test_node_closed_before_its_first_vote_writes_no_voted_file(
         await note
         assert kept and not server._exact_keys._has_marker
 
-    run(story())
+    run(scenario())
     assert not caplog.records

@@ -58,7 +58,7 @@ def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
     """Deleting and adding keys between slices must not make the snapshot skip other keys."""
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 16)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client = await cluster.connect()
             node = cluster.nodes["n1"]
@@ -82,11 +82,11 @@ def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
             assert 100 < len(stayed) < 400
             assert held[b"old:399"] == (before[b"old:398"], b""), "expected the newer value"
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_contains_the_hints_of_its_keys(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(partitions=4)
         async with Loopback(tmp_path, nodes=4, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
@@ -103,7 +103,7 @@ def test_snapshot_contains_the_hints_of_its_keys(tmp_path: Path) -> None:
                 assert node.storage.recovery["records"] >= len(node.node.replica.hints)
             assert cluster.hints() > 0
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_slice_is_bounded_in_bytes() -> None:
@@ -156,7 +156,7 @@ def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(snapshots, "pause_after", rest)
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 100)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": bytes(100) for i in range(1000)})
@@ -164,13 +164,13 @@ def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.Mo
             assert written["seconds"] > 0.02 * len(sizes) and len(sizes) == 10
             assert sum(sizes) > 1000 * 100, "the sizes should cover all written bytes"
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> None:
     """A partition of 60,000 keys is copied in short slices, and the longest one is reported."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client = await cluster.connect()
             for at in range(0, 60_000, 5_000):
@@ -185,7 +185,7 @@ def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> N
             assert 0 < written["hold_ms"] < 100, "a slice blocked the event loop for too long"
             assert node.status()["longest_hold_ms"] >= written["hold_ms"] - 0.1
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 # ---- when a snapshot is taken
@@ -196,7 +196,7 @@ def test_snapshot_is_taken_by_age_only_after_new_appends(
 ) -> None:
     settings = Settings(n=1, r=1, w=1, partitions=4, times=Times(snapshot_s=1000.0))
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             leap(2000)
@@ -215,7 +215,7 @@ def test_snapshot_is_taken_by_age_only_after_new_appends(
             leap(2000)
             assert not node.storage.wants_snapshot(None), "a restart alone needs no snapshot"
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_is_taken_when_the_log_is_large(
@@ -223,7 +223,7 @@ def test_snapshot_is_taken_when_the_log_is_large(
 ) -> None:
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 200_000)
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=4)
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
@@ -243,14 +243,14 @@ def test_snapshot_is_taken_when_the_log_is_large(
             leap(settings.times.timeout_max_s)
             await until(lambda: node.status()["snapshot"]["bytes"] > 150_000)
 
-    run(story())
+    run(scenario())
 
 
 def test_log_segment_is_deleted_once_no_retry_can_need_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put("key", b"x")
@@ -269,11 +269,11 @@ def test_log_segment_is_deleted_once_no_retry_can_need_it(
             client = await cluster.connect()
             assert (await client.get("key")).value == b"y"
 
-    run(story())
+    run(scenario())
 
 
 def test_concurrent_snapshot_requests_share_one_snapshot(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": b"x" for i in range(5000)})
@@ -281,7 +281,7 @@ def test_concurrent_snapshot_requests_share_one_snapshot(tmp_path: Path) -> None
             assert first == second and first["generation"] == 1
             assert (await node.snapshot())["generation"] == 2
 
-    run(story())
+    run(scenario())
 
 
 # ---- snapshots that cannot be finished
@@ -292,7 +292,7 @@ def test_snapshot_voided_by_a_failed_append_is_deleted(
 ) -> None:
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 50)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": b"x" for i in range(500)})
@@ -311,7 +311,7 @@ def test_snapshot_voided_by_a_failed_append_is_deleted(
             monkeypatch.undo()
             assert (await node.snapshot())["records"] == 500
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("when", ["writing", "resting"])
@@ -331,7 +331,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
             snapshots, "pause_after", lambda took_s, cpu_s, size: 30.0 if size else 0.0
         )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": b"x" for i in range(20_000)})
@@ -343,7 +343,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
             assert taking.done() and "stopping" in taking.result()["problem"]
             assert not list((tmp_path / "n1").glob("snap-*")), "partial snapshot remains"
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_gives_up_if_the_event_loop_does_not_answer(
@@ -351,19 +351,19 @@ def test_snapshot_gives_up_if_the_event_loop_does_not_answer(
 ) -> None:
     monkeypatch.setattr(snapshots, "LOOP_TIMEOUT_S", 0.1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put("key", b"x")
             monkeypatch.setattr(snapshots.SnapshotTask, "_run_callback", lambda *_: None)
             assert "half a minute" in (await node.snapshot())["problem"]
 
-    run(story())
+    run(scenario())
 
 
 def test_snapshot_includes_values_of_maximum_size(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=1, limits=Limits())
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=settings) as cluster:
             client, node = await cluster.connect(timeout_s=9), cluster.nodes["n1"]
@@ -371,4 +371,4 @@ def test_snapshot_includes_values_of_maximum_size(tmp_path: Path) -> None:
             written = await node.snapshot()
             assert written["records"] == 5 and written["bytes"] > 5 << 20
 
-    run(story())
+    run(scenario())

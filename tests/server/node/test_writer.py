@@ -63,7 +63,7 @@ class Log:
 
 
 def test_records_given_in_one_loop_iteration_are_written_together() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.give("a")
         log.give("b", "c")
@@ -71,11 +71,11 @@ def test_records_given_in_one_loop_iteration_are_written_together() -> None:
         assert log.results == [(["a", "b", "c"], None)]
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.give("S1")
         log.writer.process()
@@ -92,11 +92,11 @@ def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
         assert log.results == [(["S1"], None), (["long"], None), (["S2"], None)]
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_log_operation_runs_after_all_records_given_before_it() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
@@ -112,11 +112,11 @@ def test_log_operation_runs_after_all_records_given_before_it() -> None:
         assert log.done == [["a"], ["b", "c", "c", "c"], 0, 1]
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
-def test_log_operation_is_decided_only_when_its_turn_comes() -> None:
-    async def story() -> None:
+def test_queued_log_operation_is_prepared_just_before_it_runs() -> None:
+    async def scenario() -> None:
         log, known = Log(), ["early"]
 
         async def first() -> None:
@@ -129,11 +129,11 @@ def test_log_operation_is_decided_only_when_its_turn_comes() -> None:
         await before
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_only_records_queued_behind_a_failed_write_are_dropped() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.gate.clear()
         log.problem = FULL
@@ -150,11 +150,11 @@ def test_only_records_queued_behind_a_failed_write_are_dropped() -> None:
         assert log.results == [(["lost"], FULL), (["new"], None)]
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_cancelled_log_operations_are_still_finished() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.gate.clear()
         acts = [asyncio.create_task(log.writer.run(log.act, at)) for at in range(2)]
@@ -170,11 +170,11 @@ def test_cancelled_log_operations_are_still_finished() -> None:
         assert log.done == [0, 1, ["a"]]
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_error_of_a_log_operation_is_raised_to_its_caller() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
 
         def fail() -> None:
@@ -185,11 +185,11 @@ def test_error_of_a_log_operation_is_raised_to_its_caller() -> None:
         assert await log.writer.run(log.act, "next") == "next"
         await log.writer.close(lambda: None)
 
-    run(story())
+    run(scenario())
 
 
 def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
@@ -210,11 +210,11 @@ def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
             await log.writer.run(log.act, "later")
         assert log.done == [["a"], ["b"], "end"]
 
-    run(story())
+    run(scenario())
 
 
 def test_abandoned_writer_reports_no_results() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
@@ -228,4 +228,4 @@ def test_abandoned_writer_reports_no_results() -> None:
         await until(act.cancelled)
         assert log.done == [["a"]] and log.results == []
 
-    run(story())
+    run(scenario())

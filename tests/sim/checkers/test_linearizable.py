@@ -264,7 +264,7 @@ KNOWN = {
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_known_histories(name: str) -> None:
+def test_checker_judges_handwritten_histories_correctly(name: str) -> None:
     expected, *history = KNOWN[name]
     assert check_history(history).finding is expected
     assert naive(history) is (expected is RIGHT), "the brute-force checker disagrees"

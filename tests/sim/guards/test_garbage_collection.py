@@ -237,7 +237,7 @@ def confirmed_before_the_fsync(patch: Patch) -> None:
 
 
 def fetched_states_merged_late(patch: Patch) -> None:
-    """Keep the states fetched in a comparison and merge them again 1.5 seconds later."""
+    """Keep the states fetched by anti-entropy and merge them again 1.5 seconds later."""
 
     def on_fetched(
         self: sync.AntiEntropy, current: Comparison, question: Fetch, reply: Fetched

@@ -37,7 +37,7 @@ def owner_misses_writes_while_down(roles: Roles) -> list[Fault]:
 
 
 def owner_misses_writes_while_paused(roles: Roles) -> list[Fault]:
-    """Pause the third owner for the rest of the run, after it has taken part in a comparison."""
+    """Pause the third owner for the rest of the run, after it has taken part in anti-entropy."""
     return [down(roles[2], 2600, 60_000, "pause")]
 
 

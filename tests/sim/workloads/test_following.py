@@ -71,7 +71,7 @@ def follow_under_load(run: FollowingRun) -> None:
 
 
 @pytest.mark.timeout(0)
-def test_every_seed_follows_its_machines(seeds):
+def test_nodes_match_the_ray_machines_after_random_faults(seeds):
     results = [run_following(seed) for seed in range(max(1, len(seeds) // 100))]
     assert [result.report() for result in results if not result.ok] == []
 
@@ -193,7 +193,7 @@ def test_leaders_that_stall_halfway_replace_a_node_once(seed):
         ),
     ],
 )
-def test_node_returns_between_the_decision_and_its_publication(then, seed, monkeypatch):
+def test_node_may_return_just_before_its_replacement_is_published(then, seed, monkeypatch):
     with started(seed) as run:
         ray, old, perform = run.ray, run.cluster.node("n4"), run.ray._perform
         unsent: list[Any] = []
@@ -224,7 +224,7 @@ def test_node_returns_between_the_decision_and_its_publication(then, seed, monke
 def test_machine_is_drained_while_a_decided_replacement_is_held_back(seed, monkeypatch):
     with started(seed, nodes=5) as run:
         drained = run.cluster.node("n4")
-        left = len(drained.replica.owned) // 2 * (seed % 2)  # odd seeds publish between moves
+        left = len(drained.replica.owned) // 2 * (seed % 2)  # odd seeds publish between transfers
 
         def hold_back(*_: Any) -> str:
             run.ray.draining.add("m4")

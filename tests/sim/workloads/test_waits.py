@@ -33,7 +33,7 @@ def test_waits_and_renewals_are_right_under_faults(seed):
     ],
     ids=["owners are silent", "watches end at once", "notices are ignored"],
 )
-def test_broken_waits_are_found(monkeypatch, where, name, broken, found):
+def test_checker_detects_bugs_in_waiting_for_a_key(monkeypatch, where, name, broken, found):
     monkeypatch.setattr(where, name, broken)
     assert any(found in text for text in run_waiting(1, NO_FAULTS).wrong)
 
@@ -50,7 +50,7 @@ def test_late_wake_up_is_found_in_a_run_with_slow_disks_and_frequent_snapshots(m
     assert any("has missed" in text for text in run_waiting(1, plan).wrong)
 
 
-def test_checker_knows_renewals():
+def test_linearizability_checker_models_ttl_renewals():
     def finding(*operations):
         return check_history(operations).finding
 

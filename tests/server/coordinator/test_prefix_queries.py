@@ -1,4 +1,4 @@
-"""Tests of prefix queries while members are down, run an older release or move slots."""
+"""Tests of prefix queries while members are down, run an older release or transfer data."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from dynamo_ray.errors import BadRequestError, OverloadedError, UnavailableError
 from dynamo_ray.server.coordinator.range_requests import MAX_CONCURRENT
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.node import server as nodes
+from dynamo_ray.server.node.requests import NODE_KINDS
 from dynamo_ray.wire.keys import PEER
 from tests.server.test_changing import balanced, join
 from tests.support.loopback import Loopback, run
@@ -145,7 +146,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
             with pytest.raises(BadRequestError, match="runs an earlier release, which cannot list"):
                 [key async for key in client.keys("user:")]
 
-    assert Range.KIND in nodes._NODE_KINDS
+    assert Range.KIND in NODE_KINDS
     run(main())
 
 

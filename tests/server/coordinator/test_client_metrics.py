@@ -70,7 +70,7 @@ def test_metric_series_exists_before_its_first_failure() -> None:
 
 
 def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Path) -> None:
-    async def story() -> dict[str, Any]:
+    async def scenario() -> dict[str, Any]:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put_many({f"key {i}": b"v" for i in range(20)})
@@ -86,7 +86,7 @@ def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Pat
             await client.exact.get("n")
             return dict(cluster.coordinators["c1"].status()["metrics"])
 
-    metrics = run(story())
+    metrics = run(scenario())
     assert counted(metrics) == {
         ("put", "ok"): 21,
         ("put", "invalid"): 1,

@@ -45,7 +45,7 @@ def fill(cluster: Loopback, is_full: bool = True) -> None:
 
 @pytest.mark.parametrize("strict", [False, True])
 def test_requests_wait_while_connections_to_nodes_are_full(tmp_path: Path, strict: bool) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect(strict=strict)
             await client.put("old", b"v")
@@ -59,14 +59,14 @@ def test_requests_wait_while_connections_to_nodes_are_full(tmp_path: Path, stric
             written = await client.get_many(["new", *items])
             assert {one.value for one in written.values()} == {b"v"}
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("waits", ["in the client", "to be sent again"])
 def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str) -> None:
     """A cancelled put is never sent later, when it could overwrite a newer write or delete."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             others: list[asyncio.Future[Any]] = []
@@ -90,11 +90,11 @@ def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str)
             found = await client.get_many([*names, "many", "more"], r=3)
             assert [one.found for one in found.values()] == [True, False, True, False, False]
 
-    run(story())
+    run(scenario())
 
 
 def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         settings = settings_from({"times": {"timeout_s": 0.5}})
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
@@ -109,11 +109,11 @@ def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path
             fill(cluster, False)
             await default
 
-    run(story())
+    run(scenario())
 
 
 def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             busy, light = [(await cluster.connect())._share() for _ in range(2)]
             assert busy._shared is light._shared
@@ -123,12 +123,12 @@ def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path
             assert sum(put.done() for put in puts) < 2000
             await asyncio.gather(*puts)
 
-    run(story())
+    run(scenario())
 
 
 def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             brief = client.with_options(timeout_s=0.5)
@@ -143,7 +143,7 @@ def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> No
             fill(cluster, False)
             assert not (await client.get_many(["k", "a", "b"], r=3))["k"].siblings
 
-    run(story())
+    run(scenario())
 
 
 def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
@@ -153,7 +153,7 @@ def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
     monkeypatch.setenv(ENVIRONMENT, "0")  # the fast path skips requests that must queue
     settings = settings_from({"limits": {"queued_bytes": 3 * MIB}})
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             await client.put("k", b"old")
@@ -167,7 +167,7 @@ def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
                 line._max_unsent = MIB
             await client.put("k", b"new", w=3)
 
-    run(story())
+    run(scenario())
 
 
 def test_put_is_retried_with_same_id_until_an_owner_has_room(
@@ -176,7 +176,7 @@ def test_put_is_retried_with_same_id_until_an_owner_has_room(
     """A put succeeds if any owner has capacity. If none has, it is retried with its put id."""
     monkeypatch.setenv(ENVIRONMENT, "0")  # the patched refusal is on the slow path only
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             busy = Refused(Code.OVERLOADED, "a snapshot frees room on the disk")
@@ -203,4 +203,4 @@ def test_put_is_retried_with_same_id_until_an_owner_has_room(
             assert len({one.put_ids[0] for one in minting}) == 1 < len(minting)
             assert (await client.get("key:0", r=3)).value == b"2"
 
-    run(story())
+    run(scenario())

@@ -13,9 +13,9 @@ from tests.support.loopback import Loopback, run, until
 REPLACED, DELETED = merge(replaced_by(SECOND), FIRST), merge(replaced_by(SECOND, None), FIRST)
 
 
-def test_hidden_version_is_not_shown_by_any_read(tmp_path: Path) -> None:
+def test_no_read_returns_the_duplicate_of_an_overwritten_put(tmp_path: Path) -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             for key, state in ((b"replaced", REPLACED), (b"deleted", DELETED)):
@@ -32,4 +32,4 @@ def test_hidden_version_is_not_shown_by_any_read(tmp_path: Path) -> None:
             assert [key async for key in client.keys("")] == [b"replaced"]
             assert [one.values async for _, one in client.scan()] == [(b"new",)]
 
-    run(story())
+    run(scenario())
