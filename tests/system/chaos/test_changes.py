@@ -94,7 +94,7 @@ def test_a_node_is_removed(whole: DrillCluster, home: Path, keep: Keep) -> None:
 def test_node_is_added_while_sending_node_is_killed(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
-    fault = "a node is added while a giver is killed"
+    fault = "a node is added while an old owner is killed"
     beside = killing(whole, "n2")
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "add", "n7", beside=beside)))
 
@@ -102,7 +102,7 @@ def test_node_is_added_while_sending_node_is_killed(
 def test_node_is_removed_while_receiving_node_is_killed(
     whole: DrillCluster, home: Path, keep: Keep
 ) -> None:
-    fault = "a node is removed while a receiver is killed"
+    fault = "a node is removed while a new owner is killed"
     beside = killing(whole, "n3")
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "remove", "n7", beside=beside)))
 
