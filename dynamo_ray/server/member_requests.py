@@ -37,10 +37,10 @@ def ask(
         return 0
     connection = peer.connection
     fields = (connection.remote_expiry(int(timeout_s * 1000)), epoch, *to_fields(message))
-    return connection.call(message.KIND, fields, reading(on_end), on_end, timeout_s + straggler_s)
+    return connection.call(message.KIND, fields, decoding(on_end), on_end, timeout_s + straggler_s)
 
 
-def reading(on_end: Callable[[Any], None]) -> Callable[[int, list[Any]], None]:
+def decoding(on_end: Callable[[Any], None]) -> Callable[[int, list[Any]], None]:
     return partial(_read, on_end)
 
 

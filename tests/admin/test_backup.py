@@ -239,11 +239,11 @@ def test_restore_retries_only_temporary_refusals(
             await client.put("k", b"v", w=3)
             where = await back_up(cluster, tmp_path / "backups")
             refusals = [Refused(code, "not now") for code in (Code.OVERLOADED, Code.NOT_READY)]
-            original = check_envelope
+            to_n1 = cluster.nodes["n1"].listener
 
             def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
-                now = kind == Merge.KIND and refusals
-                return refusals.pop() if now else original(connection, kind, fields)
+                now = kind == Merge.KIND and connection in to_n1.connections and refusals
+                return refusals.pop() if now else check_envelope(connection, kind, fields)
 
             monkeypatch.setattr("dynamo_ray.server.node.server.check_envelope", judge)
             assert await restored(cluster, where) == RestoreResult(1, []) and not refusals

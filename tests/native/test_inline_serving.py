@@ -232,7 +232,7 @@ def test_c_code_returns_to_python_when_the_node_reaches_a_limit(tmp_path, monkey
                 node.node.replica.puts.limit(4)
             else:
                 node.housekeeping._trusted_bytes = 1
-            with counting(monkeypatch, type(node), "on_inline_logged") as logged:
+            with counting(monkeypatch, type(node.node), "on_inline_logged") as logged:
                 await asyncio.gather(*(peer.mint(b"first", b"value") for peer in peers))
             assert len(logged[0][1].keys) <= 2
 

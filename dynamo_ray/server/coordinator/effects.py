@@ -15,7 +15,7 @@ from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, wall_ms
-from dynamo_ray.server.member_requests import ask, reading
+from dynamo_ray.server.member_requests import ask, decoding
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 
@@ -79,7 +79,7 @@ class EffectRunner:
         state machine, which receives the reply.
         """
         on_end = partial(self._on_end, local_id)
-        connection.await_call(call, reading(on_end), on_end, timeout_s + STRAGGLER_S)
+        connection.await_call(call, decoding(on_end), on_end, timeout_s + STRAGGLER_S)
 
     def close(self) -> None:
         if self._timer is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
@@ -12,10 +12,8 @@ from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.watches import Notices
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
-
-if TYPE_CHECKING:
-    from dynamo_ray.native import CompiledNode
 
 MINT, MERGE, FETCH = FAST = "mint", "merge", "fetch"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.repair.rebuild import (
@@ -18,9 +17,9 @@ from dynamo_ray.core.repair.rebuild import (
     RequestCopy,
 )
 from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_requests import decoding
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
 
 
@@ -69,20 +68,14 @@ class RebuildDriver:
     def _request(self, effect: RequestCopy, connection: Connection) -> None:
         node, request = effect.node, effect.message
 
-        def on_reply(kind: int, fields: list[Any]) -> None:
-            page = None
-            with suppress(BadMessageError):
-                page = from_fields(kind, fields)
+        def on_end(page: Any) -> None:
             if isinstance(page, Copied):
                 self._perform(self._machine.on_page(node, request, page))
             else:
                 self._perform(self._machine.on_failure(node, request))
 
-        def on_failure(failure: Failure) -> None:
-            self._perform(self._machine.on_failure(node, request))
-
         fields = (*to_fields(request), effect.epoch)
-        connection.call(request.KIND, fields, on_reply, on_failure, self._timeout_s)
+        connection.call(request.KIND, fields, decoding(on_end), on_end, self._timeout_s)
 
     async def _record_complete(self, effect: RecordComplete) -> None:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.membership.levels import Level
@@ -19,12 +19,10 @@ from dynamo_ray.core.versions.clock import EMPTY, clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.version import State, Version, encode
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import ReapEvent, decode
 from dynamo_ray.sim.faults.releases import is_old_format, refusal
-
-if TYPE_CHECKING:
-    from dynamo_ray.server.node.server import NodeServer
-    from dynamo_ray.sim.hosts import NodeHost
+from dynamo_ray.sim.hosts import NodeHost
 
 DURABLE_KINDS = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
 """The kinds of requests that a node may answer only after it has persisted the data involved."""

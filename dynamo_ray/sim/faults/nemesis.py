@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.hosts import Host, NodeHost
 from dynamo_ray.sim.plan import DISK_FAULTS
 from dynamo_ray.sim.virtual.times import SECOND
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
 Undo = Callable[[], None]

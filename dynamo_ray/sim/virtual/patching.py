@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, NoReturn
+from unittest.mock import patch
 
 from dynamo_ray.client import arguments
 from dynamo_ray.process import runtime
@@ -37,17 +38,12 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
     if computers is not None:
         replaced[disks] = _disks(world, computers)
         replaced[runtime]["end_process"] = partial(_end_process, world)
-    before = [(where, name, getattr(where, name)) for where in replaced for name in replaced[where]]
     arguments._put_ids.clear()
-    try:
-        for where, names in replaced.items():
-            for name, new in names.items():
-                setattr(where, name, new)
+    with ExitStack() as stack:
+        stack.callback(arguments._put_ids.clear)
+        for where, new in replaced.items():
+            stack.enter_context(patch.multiple(where, **new))
         yield
-    finally:
-        for where, name, old in before:
-            setattr(where, name, old)
-        arguments._put_ids.clear()
 
 
 def _runtime(world: World) -> dict[str, Any]:

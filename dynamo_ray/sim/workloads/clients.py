@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.batching import BatchOptions
@@ -20,12 +20,10 @@ from dynamo_ray.errors import ClusterNotFoundError, DynamoError, OperationTimeou
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import EPOCH_S, Process
 from dynamo_ray.wire.keys import client_credentials, client_token
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 CONNECT_S = 1.0
 RETRY_S = 0.1

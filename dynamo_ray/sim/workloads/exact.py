@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import add
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
@@ -20,11 +20,9 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.sim.checkers.linearizable import Finding, NoResult, Operation, check_history
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.workloads.clients import Worker
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 # The step limit of the linearizability check (a few seconds). Keys that exceed it are undecided.
 STEPS_MAX = 100_000

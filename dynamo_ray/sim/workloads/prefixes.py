@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from dynamo_ray.client.ranges import _page
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.workloads.clients import Worker
-
-if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import SimCluster
 
 PROBE_S = 10.0
 
