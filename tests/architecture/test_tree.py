@@ -33,6 +33,7 @@ def crowded_folders(files: list[Path]) -> dict[str, int]:
 
 def folders_without_source(tests: list[Path], source: list[Path]) -> set[str]:
     mirrored = {str(file.parent).removeprefix("dynamo_ray/") for file in source}
+    mirrored.add("sim/guards")  # mutation tests, which run the whole store in the simulator
     folders = {file.parts[1:-1] for file in tests if file.suffix == ".py"}
     return {"/".join(one) for one in folders if one and one[0] not in WITHOUT_SOURCE} - mirrored
 

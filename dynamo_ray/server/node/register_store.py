@@ -228,6 +228,7 @@ class RegisterStore:
             self._snapshot_task = asyncio.ensure_future(self._take_snapshot(log))
 
     async def _take_snapshot(self, log: DurableLog) -> None:
+        log.restart_snapshot_timer()
         truncate = partial(self._writer.run, durably, log.store.release_log)
         self._snapshot = SnapshotTask(self, log, self._writer, truncate)
         try:
